@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
 
 _BINDINGS = {
-    "": "_cyutility _library faults forks huge_pages waiting",
+    "": "_cyutility _library faults forks huge_pages stalls waiting",
     "arrays.": "array array_directory array_notifier files pages",
     "caches.": "cache",
     "checkpoints.": "checkpoint frames reload",
@@ -19,8 +19,8 @@ _BINDINGS = {
     "primitives.": "atomics channel fifo listener lock pipe queue rendezvous sync sync_limit turns",
     "regions.": "key_lock mirror reader region series transaction",
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",
-    "tasks.": "call_queue completion item_pickles lending mailbox object_graph payload sigterm "
-    "spool task_lock watch worker_channel worker_endpoint",
+    "tasks.": "call_meter call_queue completion item_pickles lending mailbox object_graph payload "
+    "sigterm spool task_lock watch worker_channel worker_endpoint",
     "testing.": "detector paxos raft replicas two_phase",
     "values.": "codec entries hold messages pickles record_codec view",
 }

@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
+from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
 from dsm_native._native import steady_time as time
 from dsm_native.nodes.launch import find_installation, python_path
@@ -161,7 +162,8 @@ class Release:
     def admit(self, environment: NodeEnvironment, any_installation: bool) -> str:
         """Record that this submitter's tasks run next and return "", or return the mismatch.
 
-        With `any_installation`, only the imported modules must match, and not the interpreter.
+        `any_installation` is for a node that cannot restart. Only the imported modules must then
+        match, and a process that the node already serves only gets a warning.
         """
         submitter = environment.submitter
         token, count = submitter.token, len(self._recorder.imports)
@@ -174,13 +176,24 @@ class Release:
             if not any_installation and submitter.installation != self._installation:
                 return f"the node runs {self._installation}, not {submitter.installation}"
             if difference := self._find_difference(environment):
-                return difference
+                if not (any_installation and self._is_renewed(token)):
+                    return difference
+                warn(
+                    "a node continues with old code, because it cannot restart: %s. Restart its "
+                    "cluster, and do not use recovery='none'",
+                    difference, once=difference,
+                )  # fmt: skip
         if len(self._checked) >= SUBMITTERS_MAX:
             del self._checked[next(iter(self._checked))]
         self._checked[token], self._current = count, token
         if token == self._reserved_for:
             self._reserved_for = ""
         return ""
+
+    def _is_renewed(self, token: str) -> bool:
+        """Return whether a process that the node serves has asked for another comparison."""
+        pids = {known.partition(":")[0] for known in [*self._checked]}
+        return token not in self._checked and token.partition(":")[0] in pids
 
     def _find_difference(self, environment: NodeEnvironment) -> str:
         submitter, recorder = environment.submitter, self._recorder

@@ -16,6 +16,7 @@ from test_broadcast import await_freeing, find_file
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor, HostsPool
+from dsm_native.scale.code_changes import follow_code_changes
 from dsm_native.shipping.packing import cut_pieces, pack
 
 create_executor = partial(HostsExecutor, linger=0, nodes=2)
@@ -146,3 +147,16 @@ def test_new_executor_runs_a_module_that_was_edited_on_the_host(hosts, tmp_path)
         (tmp_path / f"{module}.py").write_text(f"RATE = {rate}")
         with create_executor(hosts.client) as pool:
             assert set(pool.map(read, range(8))) == {rate}
+
+
+def test_node_that_cannot_restart_warns_of_an_edit_and_continues(name, tmp_path, capfd):
+    def read():
+        sys.path.append(str(tmp_path))
+        return importlib.import_module("fixed_rates").RATE
+
+    with dsm.Cluster(nodes=1, name=name, recovery="none") as cluster:
+        for rate in (7, 19):
+            (tmp_path / "fixed_rates.py").write_text(f"RATE = {rate}")
+            follow_code_changes(os.urandom(16))  # as a worker does for a new executor
+            assert cluster.submit(read).result() == 7
+    assert "continues with old code" in capfd.readouterr().err
