@@ -14,7 +14,6 @@ from dsm_native._native.faults cimport lock_error
 
 from _thread import get_ident
 
-from dsm_native._native.forks import call_in_child
 from dsm_native.exceptions import LockTimeoutError
 
 
@@ -37,7 +36,6 @@ cdef enum:
 
 stalled_lines = {}  # by thread and name. regions/steps.py owns it.
 cdef dict lines = stalled_lines
-call_in_child(lines.clear)
 
 
 class StalledError(LockTimeoutError):

@@ -218,7 +218,13 @@ async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> 
     """Return the value, or NO_VALUE, without blocking the event loop."""
     with request:
         try:
-            while await run_step(None, request.must_wait):
+            while True:
+                try:
+                    must_wait = call_step(None, request.must_wait)
+                except StalledError:
+                    must_wait = await run_step(None, request.must_wait)
+                if not must_wait:
+                    break
                 if request.unsaved:
                     await beside(request.save)
                 else:
@@ -227,7 +233,11 @@ async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> 
                     )
             if not request.done:
                 with _loading(request):
-                    await run_step(None, request.finish, await load())
+                    value = await load()
+                try:
+                    call_step(None, request.finish, value)
+                except StalledError:
+                    await run_step(None, request.finish, value)
         finally:
             if request.holder is not None:  # after a stall, the cache's maintenance removes it
                 call_step(None, request.cache._release, request.key, request.holder)

@@ -71,7 +71,9 @@ class Notifier:
                 pass
             except DSMError:
                 return
-        self._cache._get_threads().start(lambda left: left and self.send(kind, key), line=self)
+        self._cache._get_threads().start(
+            lambda left: self.send(kind, key) if left else None, line=self
+        )
 
     def listen(self) -> None:
         """Start the listener unless it runs. A forked child starts its own."""

@@ -41,11 +41,15 @@ class NearRegion(MirrorReader, StampedWait, EtcdRegion):
         return level != "strong" and not self._lags(level == "eventual")
 
     async def _read_base(self, key: Any, level: str | None, deadline: float) -> Found | None:
+        found: Found | None = None
+
         async def read() -> int:
+            nonlocal found
             found = await StampedWait._read_base(self, key, level, deadline)
             return 0 if found is None else found[1]
 
-        return None, await self._read_start_version(key, read), None
+        version = await self._read_start_version(key, read)
+        return found if found is not None and found[1] == version else (None, version, None)
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
         region = self if level is None else self._at_level(level)

@@ -37,8 +37,10 @@ class _Line:
         self.tickets: dict[object, None] = {}
 
     def is_current(self) -> bool:
-        """Return False if the line's loop has stopped without finishing its tasks."""
-        return self._loop.is_running()
+        """Return False if the line's loop has stopped, or belongs to the parent process."""
+        import asyncio
+
+        return asyncio._get_running_loop() is self._loop
 
     def holds_back(self) -> bool:
         """Let a task continue after its turn, or busy tasks would keep the line alive forever."""

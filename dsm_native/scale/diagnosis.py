@@ -83,7 +83,7 @@ def _build_row(readings: list[Reading]) -> WorkerReport:
 
 def collect_stacks(engine: Engine, pool: bytes) -> str:
     """Ask all hosts what the pool's processes are doing, and return that as text."""
-    texts, processes = [], {}
+    texts, processes = [], dict[tuple[str, int], tuple[str, str]]()
     for name, answer in engine.ask_hosts(read_stacks, pool, HOSTS_ANSWER_S).items():
         if isinstance(answer, BaseException):
             texts.append(f"host {name} did not answer: {answer!r}")

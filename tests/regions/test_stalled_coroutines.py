@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 from functools import partial
 
 import pytest
@@ -18,6 +20,7 @@ from stopped_holder import stop_inside
 import dsm_native as dsm
 from dsm_native import prometheus
 from dsm_native._native.stalls import call_step, stalled_lines
+from dsm_native.cache import batches
 from dsm_native.regions import sessions
 
 NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
@@ -50,7 +53,7 @@ def stopped_in(operation):
 
 
 def write_of(cluster):
-    return partial(cluster.default.put, "held", bytes(1 << 20))
+    return partial(cluster.default.put, "held", bytes(1000))
 
 
 def queue_put(cluster, name, item=1):
@@ -191,7 +194,6 @@ def test_stalled_puts_retain_their_order_and_delay_no_other_queue(single, label)
 
     async def main(holder):
         first = await start_waiting(queue.put_async(LARGE))
-        await asyncio.sleep(0)
         later = await start_waiting(queue.put_async(1))  # it does not need the held lock
         await other.put_async(2)
         assert await other.get_async() == 2
@@ -254,6 +256,21 @@ def test_release_in_a_full_store_awaits_the_replicas_outside_the_loop(name, monk
         lock.acquire()
         region["a"] = 1
         asyncio.run(main(cluster, lock))
+
+
+def test_django_read_awaits_a_stopped_batch_outside_the_loop(single, label):
+    cache = pytest.importorskip("dsm_native.django").Cache(single.name, {"KEY_PREFIX": label})
+    cache.set("a", 1)
+    pause = partial(signal.raise_signal, signal.SIGSTOP)
+
+    async def main(writer):
+        read = await start_waiting(cache.aget("a"))
+        writer.signal(signal.SIGCONT)
+        assert await read == [1]
+
+    with Child(lambda _: batches._write(cache._cache, [cache.make_key("a")], None, pause)) as child:
+        os.waitpid(child.pid, os.WUNTRACED)
+        asyncio.run(main(child))
 
 
 def test_change_messages_of_a_cache_follow_its_awaited_writes_in_order(single, label):

@@ -158,6 +158,7 @@ class _GeventWaker(_Waker):
 
 
 _wakers: weakref.WeakValueDictionary[tuple[int, Handle], _Waker] = weakref.WeakValueDictionary()
+_line_names: set[tuple[int, Hashable]] = set()  # of all wakers, which are slower to look up
 
 
 def _after_fork() -> None:
@@ -190,6 +191,7 @@ class Wait:
         self._waker.waits.add(self)
         if self._line is not None:
             self._waker.lines.setdefault(self._line, OrderedDict())[self] = None
+            _line_names.add((id(self._waker), self._line))
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -202,6 +204,7 @@ class Wait:
         del line[self]
         if not line:
             del self._waker.lines[self._line]
+            _line_names.discard((id(self._waker), self._line))
         elif was_first:
             next(iter(line)).wake()
 
@@ -267,6 +270,8 @@ class TaskWait(Wait):
 
 def has_line(handle: Handle, line: Hashable) -> bool:
     """Return whether a task of the running loop waits in that line."""
+    if not _line_names:
+        return False
     waker = _wakers.get((id(sys.modules["asyncio"].get_running_loop()), handle))
     return waker is not None and line in waker.lines
 
