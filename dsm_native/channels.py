@@ -37,12 +37,14 @@ from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_name, check_seconds
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, Size
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import set_retained
 from dsm_native.cluster.adapters import cache_name, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, StoreFullError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import cached_region
+from dsm_native.regions.steps import call_or_defer, run_step
 from dsm_native.sync import waiting
 from dsm_native.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
 from dsm_native.sync.message_store import Body, MessageStore, join_message, split_message
@@ -61,6 +63,25 @@ _SPLIT_BYTES_MIN, _SPLIT_MEMBERS_MIN = 16_384, 8  # below these, copying strings
 _COMMIT_S = 1.0  # how long a killed or stopped sender can delay a receiver
 _DRAIN_POLLS, _DRAIN_POLL_S = 25, 0.02  # a sender's wait for receivers in a nearly full store
 _DRAIN_PAUSE_S = 5.0  # without such waits, after one has failed
+
+
+class _GroupSend:
+    """The progress of one `group_send`."""
+
+    inboxes: list[Channel] | None = None
+    copied: list[Channel]  # the inboxes that have yet to get their copy
+    reference: bytes | None = None  # while it is not committed
+    reached = 0  # the number of inboxes that have that reference
+    is_committed = False
+
+    def __init__(self, group: str, message: dict[str, Any]) -> None:
+        self.group, self.data = group, _pickle(message)
+        self.message: dict[str, Any] | None = message  # None once other tasks may have changed it
+
+    def build_body(self, members: int) -> Body:
+        if self.message and len(self.data) >= _SPLIT_BYTES_MIN and members >= _SPLIT_MEMBERS_MIN:
+            return split_message(self.message)
+        return self.data, []
 
 
 class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
@@ -182,7 +203,14 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
                 `max_bytes`. The second half of that is reserved for empty channels.
         """
         self.require_valid_channel_name(channel)
-        data, limit, inbox = _pickle(message), self._refresh(), self._inbox(channel)
+        data = _pickle(message)
+        try:
+            call_step(self, self._send, channel, data)
+        except StalledError:
+            await run_step(self, self._send, channel, data)
+
+    def _send(self, channel: str, data: bytes) -> None:
+        limit, inbox = self._refresh(), self._inbox(channel)
         backlog = self._drop_stale(inbox, limit)[1]
         if backlog >= self.get_capacity(channel):
             raise ChannelFull(channel)
@@ -230,18 +258,22 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     async def _take(self, inbox: Channel, number: int) -> Body | None:
         """Remove the oldest message. Return None if it is stale or another receiver was faster."""
-        entry = inbox._peek(number, None)
+        entry, store = inbox._peek(number, None), None
+        body: Body | None
         if entry is None or _SENT_AT.unpack_from(entry)[0] <= self._refresh():
-            inbox._remove(number)
-            return None
-        if entry[_SENT_AT.size] == _INLINE:
-            return (entry[_SENT_AT.size :], []) if inbox._remove(number) else None
-        store = self._store(entry[_SENT_AT.size])
-        body = await store.read(entry)
-        if not inbox._remove(number):
-            return None
-        store.release(entry)
-        return body
+            body = None
+        elif entry[_SENT_AT.size] == _INLINE:
+            body = entry[_SENT_AT.size :], []
+        else:
+            store = self._store(entry[_SENT_AT.size])
+            body = await store.read(entry)
+        try:
+            is_taken = call_step(None, inbox._remove, number)
+        except StalledError:
+            is_taken = await run_step(None, inbox._remove, number)
+        if is_taken and store is not None:
+            call_step(None, store.release, entry)
+        return body if is_taken else None
 
     async def new_channel(self, prefix: str = "specific.") -> str:
         """Return the name of a new channel for a consumer in this process."""
@@ -249,11 +281,11 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     async def group_add(self, group: str, channel: str) -> None:
         """Add a channel to a group, or renew its membership."""
-        self._set_membership(group, channel, time.time() + self.group_expiry)
+        await run_step(self, self._set_membership, group, channel, time.time() + self.group_expiry)
 
     async def group_discard(self, group: str, channel: str) -> None:
         """Remove a channel from a group if it is a member."""
-        self._set_membership(group, channel, 0.0)
+        await run_step(self, self._set_membership, group, channel, 0.0)
 
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
         """Send a message to every member of a group that is not full, or to none if this fails.
@@ -261,7 +293,46 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         A member is removed once it has missed a message and its process has exited.
         """
         self.require_valid_group_name(group)
-        data, limit, now = _pickle(message), self._refresh(), time.time()
+        send = _GroupSend(group, message)
+        try:
+            try:
+                call_step(self, self._deliver, send)
+            except StalledError:
+                send.message = None
+                await run_step(self, self._deliver, send)
+        except BaseException:
+            self._abort(send)
+            raise
+        if send.inboxes:  # no wait precedes the delivery, so concurrent sends keep their order
+            await self._let_receivers_drain()
+
+    def _deliver(self, send: _GroupSend) -> None:
+        """Send a group's message. After a stall, the next call continues."""
+        if send.inboxes is None:
+            send.inboxes, send.copied = self._select_inboxes(send.group, send.data)
+        if send.inboxes and not send.is_committed:
+            try:
+                self._broadcast(send.inboxes, send)
+            except StoreFullError:
+                if not self._store(_GROUPS).retention.follow_memory_limit():
+                    raise
+                self._abort(send)
+                self._make_space(len(send.data), time.monotonic() - self.expiry)
+                self._broadcast(send.inboxes, send)
+        while send.copied:
+            send.copied[-1].put(_SENT_AT.pack(time.monotonic()) + send.data)
+            send.copied.pop()
+
+    def _abort(self, send: _GroupSend) -> None:
+        """Delete the message if it is stored but not committed."""
+        reference, send.reference, send.reached = send.reference, None, 0
+        if reference is not None:
+            with contextlib.suppress(DSMError):
+                call_or_defer(self._store(_GROUPS).commit, reference, 0)
+
+    def _select_inboxes(self, group: str, data: bytes) -> tuple[list[Channel], list[Channel]]:
+        """Return the inboxes that get a reference to the message, and those that get a copy."""
+        limit, now = self._refresh(), time.time()
         shards = map(self._members().get, [f"{group} {shard}" for shard in range(_SHARDS)])
         inboxes: list[Channel] = []
         copied: list[Channel] = []
@@ -276,20 +347,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         if len(inboxes) == 1 and _fits_inline(data, self._drop_stale(inboxes[0], limit)[1]):
             copied.append(inboxes.pop())
         if inboxes:
-            is_large = len(data) >= _SPLIT_BYTES_MIN and len(inboxes) >= _SPLIT_MEMBERS_MIN
             self._make_space(len(data), limit)
-            body = split_message(message) if is_large else (data, [])
-            try:
-                self._broadcast(inboxes, body)
-            except StoreFullError:
-                if not self._store(_GROUPS).retention.follow_memory_limit():
-                    raise
-                self._make_space(len(data), limit)
-                self._broadcast(inboxes, body)
-        for inbox in copied:
-            inbox.put(_SENT_AT.pack(time.monotonic()) + data)
-        if inboxes:  # no wait precedes the delivery, so concurrent sends keep their order
-            await self._let_receivers_drain()
+        return inboxes, copied
 
     def _make_space(self, size: int, limit: float) -> None:
         store = self._store(_GROUPS)
@@ -303,21 +362,17 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
                 once=(self._cluster_name, self._name),
             )  # fmt: skip
 
-    def _broadcast(self, inboxes: list[Channel], body: Body) -> None:
+    def _broadcast(self, inboxes: list[Channel], send: _GroupSend) -> None:
         """Distribute references and commit. Repeat that if a receiver has stopped waiting."""
         store, seconds = self._store(_GROUPS), _COMMIT_S
-        while True:
-            reference = store.add(body, commit_within=seconds)
-            try:
-                for inbox in inboxes:
-                    inbox.put(reference)
-                if store.commit(reference, len(inboxes)):
-                    return
-            except BaseException:
-                with contextlib.suppress(DSMError):
-                    store.commit(reference, 0)
-                raise
-            seconds *= 2
+        while not send.is_committed:
+            if send.reference is None:
+                send.reference = store.add(send.build_body(len(inboxes)), commit_within=seconds)
+            for inbox in inboxes[send.reached :]:
+                inbox.put(send.reference)
+                send.reached += 1
+            send.is_committed = store.commit(send.reference, len(inboxes))
+            send.reference, send.reached, seconds = None, 0, 2 * seconds
 
     async def _let_receivers_drain(self) -> None:
         """Slow down a burst that is about to push out messages."""
@@ -350,6 +405,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     async def flush(self) -> None:
         """Drop all messages and groups of this layer, for all processes."""
+        await run_step(self, self._flush)
+
+    def _flush(self) -> None:
         members = self._members()
         cached_region(members._handle, _FLUSHES)[self._name] = time.monotonic()
         members.clear()

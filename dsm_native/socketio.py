@@ -22,10 +22,13 @@ from dsm_native._base.validation import check_name, check_object_name
 from dsm_native._native import upstream
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count, Size
+from dsm_native._native.stalls import StalledError, call_step
+from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.cluster.adapters import LINGER_S, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError, StoreFullError
+from dsm_native.regions.steps import run_step
 from dsm_native.sync.channels import Channel, parse_history
 from dsm_native.sync.listeners import drop_read_messages, publish_position
 from dsm_native.sync.retention import Retention, parse_max_bytes
@@ -81,11 +84,14 @@ class _Link:
             retention.trim()
             number = retention.put(event)
         self._unswept_bytes += retention.channel._size(number)
-        if self._unswept_bytes > _SWEEP_BYTES:
-            # The newer events stay, for a listener that has yet to publish its position.
-            drop_read_messages(retention.channel, self._last_swept)
-            self._unswept_bytes, self._last_swept = 0, number
-        retention.trim()
+        try:
+            if self._unswept_bytes > _SWEEP_BYTES:
+                # The newer events stay, for a listener that has yet to publish its position.
+                drop_read_messages(retention.channel, self._last_swept)
+                self._unswept_bytes, self._last_swept = 0, number
+            retention.trim()
+        except StalledError:  # the event was sent, and the next one repeats the clean-up
+            pass
 
     def skip_to_end(self) -> None:
         """Make the listener start with the next event, even if this process has emitted before."""
@@ -192,11 +198,15 @@ class AsyncManager(_LinkedManager, AsyncPubSubManager):  # type: ignore[misc]
     """
 
     async def _publish(self, data: dict[str, Any]) -> None:
-        self._link.publish(data)
+        try:
+            call_step(self._link, self._link.publish, data)
+        except StalledError:  # other tasks may reuse the data
+            await run_step(self._link, self._link.publish, copy_as_stored(data, True))
 
     async def _listen(self) -> AsyncIterator[dict[str, Any]]:
         while True:
             try:
-                yield await self._link.open().get_async()
+                channel = await run_step(None, self._link.open)
+                yield await channel.get_async()
             except DSMError as error:
                 await self.server.sleep(_report(self, error))
