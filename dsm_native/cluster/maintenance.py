@@ -43,18 +43,22 @@ class Maintenance(Data, Nodes):
             LockTimeoutError: If a stopped process holds a stripe.
         """
         from dsm_native.arrays.array import check_array
-        from dsm_native.health.checking import check_objects, check_primitives
+        from dsm_native.health.checking import check_primitives
+
+        report = self._check_objects(repair)
+        report = report.joined(*check_primitives(self._handle, repair))
+        for name in self.arrays:
+            report = report.joined(*check_array(self._handle, name, repair))
+        return report
+
+    def _check_objects(self, repair: bool) -> CheckReport:
+        from dsm_native.health.checking import check_objects
 
         def start_nodes() -> None:
             with contextlib.suppress(NodeLostError):  # the report then shows the broken segment
                 request_nodes(self._handle)
 
-        can_replace = self.recovery != "none"
-        report = check_objects(self._handle, repair, start_nodes if can_replace else None)
-        report = report.joined(*check_primitives(self._handle, repair))
-        for name in self.arrays:
-            report = report.joined(*check_array(self._handle, name, repair))
-        return report
+        return check_objects(self._handle, repair, start_nodes if self.recovery != "none" else None)
 
     def lost(self) -> LossReport:
         """Report the objects that no replica has any more. If there are any, every key is read.

@@ -98,11 +98,8 @@ class Saving(Residents):
         try:
             schedule.save_if_scheduled(handle, path, final=final)
         except CorruptError:
-            from dsm_native._native.cluster.check import count_deferred_repairs, find_lost_segments
-
-            # A node may have moved this stripe already, but not the rest of its broken segment.
-            if count_deferred_repairs(handle) or find_lost_segments(handle):
-                cast("Any", self).check(repair=True)
+            # A node may be at any step of the same repair, so no flag shows whether one is needed.
+            cast("Any", self)._check_objects(repair=True)
             schedule.save_if_scheduled(handle, path, final=final)
 
     def _is_private(self, path: str) -> bool:
