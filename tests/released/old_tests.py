@@ -27,18 +27,6 @@ EXCLUDED = {
     "kill": "it tests the release's own C programs",
     "litmus": "it tests the release's own C programs",
     "mutations": "it tests the release's own C sources",
-    "mp/test_manager.py::test_keys_can_be_removed_from_a_store_that_another_object_has_filled": (
-        "it fills a manager, which a small /dev/shm no longer limits"
-    ),
-    "mp/test_manager.py::test_update_that_does_not_fit_changes_nothing": (
-        "it fills a manager, which a small /dev/shm no longer limits"
-    ),
-    "mp/test_mp_meaning.py::test_plain_import_still_loads_the_cluster": (
-        "it expects an internal module in sys.modules before its first use"
-    ),
-    "mp/test_mp_warnings.py::test_dropped_managers_warn[.list().clear()-1]": (
-        "it expects a warning about managers that are now freed"
-    ),
     "mp/test_pool_pacing.py::test_unread_results_arrive_slowly_but_completely": (
         "it expects a longer delay than that of the standard pool"
     ),
@@ -48,13 +36,6 @@ EXCLUDED = {
     "mp/test_pool_pacing.py::test_result_that_adds_to_the_backlog_does_not_pass_as_a_replacement": (
         "it expects a longer delay than that of the standard pool"
     ),
-    "nodes/test_output_losses.py::test_compressor_on_the_standard_output_is_reported": (
-        "it expects a warning that was removed with its search of a worker's children"
-    ),
-    "nodes/test_restart_rule.py::test_a_removed_node_runs_the_finalizers_inside_containers"
-    "[outlasts the cluster]": "its finalizer joins the main thread, which now runs the finalizers",
-    "nodes/test_restart_rule.py::test_warning_names_the_files_that_a_node_cannot_complete"
-    "[daemon]": "it expects a warning about a file that is now completed",
     "others": "it runs the suites of other projects, as `make others` does",
     "protocols": "it needs the release's compiled test bindings",
     "released": "this checkout checks the same fixtures",
@@ -67,8 +48,8 @@ EXCLUDED = {
     "test_examples.py": "old_programs.py runs the examples",
     "test_long_runs.py": "it tests the release's campaign script",
     "test_machines.py": "it tests the release's build scripts",
-    "checkpoints/test_restore_on_open.py::test_unreadable_directory_raises_and_is_untouched": (
-        "it expects an error for complete checkpoints without manifests, which now open"
+    "frozen/test_frozen_builds.py::test_bad_arguments_raise_before_the_build": (
+        "it expects an error for a directory in `sources`, which is now accepted"
     ),
 }
 # Test helpers whose internals only find leftovers and wait for processes.
