@@ -10,6 +10,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.checkpoint import CheckpointReport
 from dsm_native.checkpoints.directory import sweep, write_generation, writing
 from dsm_native.checkpoints.ownership import is_claimed_by_other, pass_to_user, read_claim
+from dsm_native.checkpoints.pending import protect_pending
 from dsm_native.checkpoints.replacement import protect_backup
 from dsm_native.checkpoints.set_aside import sweep_own
 
@@ -22,6 +23,7 @@ def write_explicit(
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
         if read_claim(path):
             finishing.callback(pass_to_user, handle, path)
+        protect_pending(handle, path)
         protect_backup(handle, path)
         manifest, report = write_generation(handle, cut, path, full)
         if is_claimed_by_other(handle.name, path):

@@ -175,5 +175,5 @@ def _give_files(path: str, user: int) -> None:
         for name in own:
             if os.lstat(name, dir_fd=folder).st_uid != user:  # sync/channel_log.py reads its ctime
                 os.chown(name, user, -1, dir_fd=folder, follow_symlinks=False)
-        if own == names:
+        if own == names and os.fstat(folder).st_uid != user:
             os.fchown(folder, user, -1)

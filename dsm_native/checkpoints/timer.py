@@ -26,7 +26,7 @@ from dsm_native.checkpoints.directory import (
     writing,
 )
 from dsm_native.checkpoints.ownership import divert_if_superseded, pass_to_user
-from dsm_native.checkpoints.pending import remove_pending
+from dsm_native.checkpoints.pending import protect_pending, remove_pending
 from dsm_native.checkpoints.replacement import (
     choose_target,
     fill_empty,
@@ -66,6 +66,7 @@ def _try_to_save(
         finishing.callback(pass_to_user, handle, path)
         if restores:
             finishing.callback(seal_log, handle)
+        protect_pending(handle, path)
         if restores and may_get_backup(handle, path) and is_vacant(handle.descriptor, path):
             if is_filled := fill_empty(handle, cut, path, final):
                 remove_pending(path)

@@ -54,11 +54,16 @@ def will_client_save(handle: Handle, ancestors: Collection[int]) -> bool:
     return min(savers, default=own) < own and not is_in_container()
 
 
+def _is_init() -> bool:
+    """No process outlives PID 1, so it must leave a directory that is complete by itself."""
+    return os.getpid() == 1
+
+
 def _may_be_last(handle: Handle) -> bool:
     """Return whether no process can be expected to save the cluster after this one's exit."""
     descriptor = handle.descriptor
     has_guard = is_locked(descriptor, GUARD, UNITS) and not header.has_owner(descriptor)
-    return os.getpid() == 1 or not (list_savers(handle) or (has_guard and not is_in_container()))
+    return _is_init() or not (list_savers(handle) or (has_guard and not is_in_container()))
 
 
 def _drop_own_lock(path: str) -> bool:
@@ -156,12 +161,13 @@ def _try_to_save(handle: Handle, paths: list[str], save: Callable[[], None], is_
         regular.wait(is_last, awaits_backup=False)
         if not regular.has_met_backup:
             return regular.is_done
-    if _save_beside(handle, paths, is_last):
+    is_pending = _save_beside(handle, paths, is_last)
+    if is_pending and not _is_init():
         return True
     # If the program's own lock is still held, its other holder may be waiting for this exit.
     if not (locked := list_locked()) or (is_last and set(own).isdisjoint(locked)):
         regular.wait(is_last)
-    return regular.is_done
+    return is_pending or regular.is_done
 
 
 def save_unless_blocked(handle: Handle, paths: list[str], save: Callable[[], None]) -> None:

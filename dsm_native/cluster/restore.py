@@ -8,6 +8,7 @@ complete, and a failed restore leaves nothing behind.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
@@ -49,7 +50,7 @@ from dsm_native.checkpoints.frames import (
 )
 from dsm_native.checkpoints.live_objects import LiveObjects
 from dsm_native.checkpoints.losses import read_losses
-from dsm_native.checkpoints.pending import find_pending
+from dsm_native.checkpoints.pending import find_pending, identify_base
 from dsm_native.checkpoints.read_ahead import read_ahead
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.checkpoints.set_aside import record_source
@@ -76,11 +77,17 @@ def _corrupt_frame_error(reader: FrameReader, frame: Frame, cause: CorruptError)
     )
 
 
+def _may_read_ahead(reader: FrameReader, size: int) -> bool:
+    """Ctrl-C cannot interrupt a thread that waits for a pipe."""
+    return size >= READ_AHEAD_BYTES_MIN and reader.is_file and os.path.isfile(reader.name)
+
+
 class Loader:
     """Fills a new, empty cluster from a chain of files, starting with the newest."""
 
-    def __init__(self, readers: list[FrameReader]) -> None:
+    def __init__(self, readers: list[FrameReader], base: int = 0) -> None:
         self._readers = readers
+        self._source = base or readers[0].file  # a pending checkpoint counts as its base
         self.header = begin_of(readers[0])
         self._live: dict[int, LiveObjects] = {}
         self._parts: dict[int, list[bytes]] = {}
@@ -109,7 +116,7 @@ class Loader:
 
     def _load_files(self, handle: Handle) -> None:
         self._handle = handle
-        record_source(handle, self._readers[0].file)
+        record_source(handle, self._source)
         if self.header.get("name") == handle.name:  # under another name, it is a new cluster
             continue_numbering(handle, self._saved_at)
         arrays = ArrayLoader(handle, self.header["replicas"], self._readers[0])
@@ -198,7 +205,7 @@ class Loader:
         record = record_at(frame.payload, 0, False)
         if record and frame.first == 0 and record[-1] >= STREAMED_BYTES_MIN:
             parts = reader.value_parts(frame, *record[-2:])
-            if reader.is_file and record[-1] >= READ_AHEAD_BYTES_MIN:
+            if _may_read_ahead(reader, record[-1]):
                 parts = read_ahead(parts)
             with closing(parts):
                 reloader.put_parts(frame.subject, frame.payload, parts, live)
@@ -354,15 +361,13 @@ def restore(
     return _restore_newest(path_of(source), allow_previous, load)
 
 
-def _restore_newest(
-    path: str, allow_previous: bool, load: Callable[[str, int], Cluster]
-) -> Cluster:
+def _restore_newest(path: str, allow_previous: bool, load: Callable[..., Cluster]) -> Cluster:
     def report(error: Exception) -> None:
         warn("restoring an older checkpoint of %s, so later writes are missing: %s", path, error)
 
     if pending := find_pending(path):
         try:
-            return load(pending, 0)
+            return load(pending, 0, base=identify_base(path))
         except (CorruptError, OSError, UsageError) as error:
             if find_pending(path):  # otherwise, a save to the directory has just removed it
                 if not allow_previous or isinstance(error, UsageError):
@@ -384,10 +389,11 @@ def _restore_one(
     factor: Count | None,
     name: str | None,
     options: dict[str, Any],
+    base: int = 0,
 ) -> Cluster:
     """Restore the newest checkpoint after skipping `skip` of them."""
     with opened(source, skip) as readers:
-        loader = Loader(readers)
+        loader = Loader(readers, base)
         header = loader.header
         count = header["nodes"] if nodes is None else nodes
         if factor is None and as_integer(count):

@@ -23,7 +23,7 @@ from dsm_native.checkpoints.directory import Manifest, commit, locked, valid_man
 from dsm_native.checkpoints.latest import Latest, write_latest
 from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
 from dsm_native.checkpoints.ownership import is_claimed_by_other, normalize_name, pass_to_user
-from dsm_native.checkpoints.pending import find_pending
+from dsm_native.checkpoints.pending import find_pending, identify_base
 from dsm_native.checkpoints.request import SavingRequest
 from dsm_native.checkpoints.schedule import record_checkpoint
 from dsm_native.checkpoints.set_aside import record_source
@@ -63,7 +63,7 @@ class _Creator:
     def __init__(self, request: SavingRequest, settings: ClusterSettings) -> None:
         self._request, self._settings = request, settings
         self.target = request.choose_directory()
-        self.path = request.choose_source(self.target)
+        self.path = self.target if find_pending(self.target) else request.choose_source(self.target)
         _require_directory(self.path)
         self._files = list_files(self.path)
 
@@ -114,7 +114,7 @@ class _Creator:
         try:
             with opened(pending) as readers:
                 loader = Loader(readers)
-                handle = self.create(loader, listed, int(base.files[-1].file, 16) if base else 0)
+                handle = self.create(loader, listed, identify_base(self.path))
         except (CorruptError, FileNotFoundError, UsageError):
             self._require_unchanged()  # a save to the directory removes the pending files
             raise

@@ -6,6 +6,7 @@ may append at once. A restart trusts the log only if it can rule out each way to
     loss                   evidence
     a copy, such as a      The log's token comes from the change time of the directory's file
     restored backup        `lock`, which no copy has. Each checkpoint states the token and the size.
+    a rollback in place    The tool has set the time of the log, or of a directory without one.
     a failed append        The process touches `lock`.
     a power failure        The log is from an earlier boot, and ends with no seal. Each save
                            flushes and seals the log. A process flushes its first name after a seal.
@@ -81,7 +82,7 @@ class ChannelLog:
         if not self._is_original() or not saved_size <= (size := self.read_size()) < BYTES_MAX:
             return None
         if not size:
-            return iter(())
+            return None if self._may_be_rolled_back() else iter(())
         with open(self.path, "rb") as file:
             data, status = file.read(BYTES_MAX), os.fstat(file.fileno())
         if len(data) % _RECORD.size or status.st_mtime_ns != status.st_ctime_ns:
@@ -91,6 +92,12 @@ class ChannelLog:
         if token != self.token or not (is_sealed or self._is_from_this_boot(data)):
             return None
         return (name for name, _, boot in _RECORD.iter_unpack(data) if boot)
+
+    def _may_be_rolled_back(self) -> bool:
+        """`rsync -a --delete` spares `lock`, but sets the time of each directory that differs."""
+        claimed_ns = os.stat(os.path.join(self._directory, "lock")).st_ctime_ns
+        folders = map(os.stat, (self._directory, os.path.dirname(self.path)))
+        return any(one.st_ctime_ns > max(one.st_mtime_ns, claimed_ns) for one in folders)
 
     def _is_from_this_boot(self, data: bytes) -> bool:
         return _RECORD.pack(0, self.token, _identify_boot())[8:] in data
@@ -111,7 +118,8 @@ class ChannelLog:
                 os.close(descriptor)
         with contextlib.suppress(OSError):
             if self._is_original():
-                os.utime(os.path.join(self._directory, "lock"))
+                status = os.stat(lock := os.path.join(self._directory, "lock"))
+                os.utime(lock, ns=(status.st_atime_ns, status.st_mtime_ns))  # only the change time
 
     def _append(self, descriptor: int, name: str) -> bool:
         if (self._end or self.read_size()) >= BYTES_MAX:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import subprocess
 import threading
 
 import pytest
@@ -26,6 +27,19 @@ def test_large_value_is_restored_unless_it_is_corrupt(tmp_path):
         file.write(bytes(8))
     with pytest.raises(dsm.CorruptError, match="checksum mismatch"):
         dsm.restore(tmp_path)
+
+
+@pytest.mark.needs(shm_mib=100)
+def test_pipe_is_read_by_the_caller_which_ctrl_c_can_interrupt(tmp_path, monkeypatch):
+    with dsm.Cluster(1) as cluster:
+        cluster["large"] = bytes(READ_AHEAD_BYTES_MIN)
+        cluster.checkpoint(tmp_path)
+    monkeypatch.delattr("dsm_native.checkpoints.read_ahead.Thread")
+    with (
+        subprocess.Popen(["cat", tmp_path / "00000001.full"], stdout=subprocess.PIPE) as writer,
+        dsm.restore(f"/proc/self/fd/{writer.stdout.fileno()}") as cluster,
+    ):
+        assert len(cluster["large"]) == READ_AHEAD_BYTES_MIN
 
 
 def test_error_of_the_thread_reaches_the_caller():

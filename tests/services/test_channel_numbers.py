@@ -114,6 +114,16 @@ def test_restored_backup_does_not_reuse_the_numbers_of_later_channels(start, nam
     assert list_new(start, "b") == list_new(start, "a") == []
 
 
+def test_rollback_in_place_does_not_reuse_the_numbers_of_later_channels(start, name, tmp_path):
+    list_new(start)
+    backup = shutil.copytree(path := tmp_path / name, tmp_path / "backup")
+    assert list_new(start, "a") == ["a"]
+    for file in [*path.glob("0*"), *tmp_path.rglob("*channels")]:  # as `rsync -a --delete` does
+        file.unlink()
+    shutil.copytree(backup, path, ignore=shutil.ignore_patterns("lock"), dirs_exist_ok=True)
+    assert list_new(start, "a") == []
+
+
 def test_checkpoint_of_a_release_without_the_log_raises_all_later_numbers(start, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("dsm_native.checkpoints.checkpoint.describe_log", lambda _: None)

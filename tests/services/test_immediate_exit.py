@@ -140,6 +140,41 @@ def test_restored_older_backup_ignores_the_pending_checkpoint(run_container, nam
     assert restart(name, tmp_path) == 1
 
 
+@pytest.fixture
+def stopped(run_container, name, tmp_path):
+    """Return a directory with one order. The second one is pending."""
+    run_container("")
+    with backing_up(path := tmp_path / name):
+        shutil.copytree(path, tmp_path / "backup")
+        run_container("")
+    return path
+
+
+@pytest.mark.parametrize("event", ["restored", "deleted", "not loaded"])
+def test_pending_writes_that_a_start_omits_are_set_aside(stopped, name, tmp_path, caplog, event):
+    if event == "not loaded":
+        dsm.open(name, stripes=16, checkpoint_path=stopped, checkpoint_interval=3600).close()
+    else:
+        stopped.rename(tmp_path / "before")
+        if event == "restored":
+            shutil.copytree(tmp_path / "backup", stopped)
+        assert restart(name, tmp_path) == (1 if event == "restored" else None)
+    (aside,) = tmp_path.glob(".*.pending*")
+    assert str(aside) in caplog.text
+    shutil.copytree(aside, tmp_path / "backup", dirs_exist_ok=True)
+    assert read_orders(tmp_path / "backup") == 2
+
+
+def test_copy_of_the_parent_has_the_pending_writes(stopped, name, tmp_path_factory, caplog):
+    copy = shutil.copytree(stopped.parent, tmp_path_factory.mktemp("copy") / "data", symlinks=True)
+    assert (restart(name, copy), caplog.text) == (2, "")
+
+
+def test_restore_of_pending_writes_continues_the_directory(stopped, name, caplog):
+    dsm.restore(stopped, 1, name=name, checkpoint_path=stopped, checkpoint_interval=3600).close()
+    assert (read_orders(stopped), caplog.text) == (2, "")
+
+
 @pytest.mark.parametrize("lock", OWN_LOCKS)
 def test_exit_does_not_wait_for_its_own_lock(start, name, tmp_path, lock):
     assert start(OWN_LOCKS[lock]).wait(TIMEOUT_S) == 7
@@ -169,9 +204,12 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(os.write(1, b"interrupted\\n")
 """
 
 
-def test_last_client_that_cannot_save_beside_a_backup_waits(start, unit, name, tmp_path):
+@pytest.mark.parametrize(
+    "cause", [MOUNT_POINT, "immediate_exit._is_init = lambda: True"], ids=["mount point", "PID 1"]
+)
+def test_last_client_waits_for_a_backup(start, unit, name, tmp_path, cause):
     with backing_up(tmp_path / name):
-        job = start(MOUNT_POINT + ANNOUNCE_WAIT + EXIT_ON_SIGNAL, "container")
+        job = start(cause + ANNOUNCE_WAIT + EXIT_ON_SIGNAL, "container")
         unit.expect("waiting")
         job.terminate()
         unit.expect("interrupted\nwaiting")
