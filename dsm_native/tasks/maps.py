@@ -32,10 +32,10 @@ from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.tasks.chunk_input import are_stored, has_sharing_chunk
+from dsm_native.tasks.diverted import diverted_results
 from dsm_native.tasks.future import LazyFuture
 from dsm_native.tasks.inputs import take_futures
 from dsm_native.tasks.outcomes import RemoteTraceback
-from dsm_native.tasks.task_payloads import diverted_results
 
 if TYPE_CHECKING:
     from dsm_native._native.tasks.worker_endpoint import BatchRun

@@ -590,16 +590,17 @@ class Payloads:
             if (offset := spill_offset(key)) is None:
                 stored.append(self._load(key, file, view_argument))
             else:
-                records.append(file.open_record(offset))
-                stored.append(view_argument(key, records[-1].view))
+                record = file.open_record(offset)
+                stored.append(view_argument(key, record.map()))
+                records.append((record, stored[-1]))
         value = self._decode(codec, payload, stored)
-        for record in records:  # the sender frees the arguments of a task that it abandons
-            record.verify(record.view)
+        for record, view in records:  # the sender frees the arguments of a task that it abandons
+            record.verify(view)
         return value
 
     def _read_record(self, record: Record, is_copied: bool) -> memoryview:
         if is_copied:
-            return record.view
+            return record.map()
         prepare_copy(self._handle, len(record))
         return record.copy()
 

@@ -23,7 +23,6 @@ import sys
 import weakref
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
-from functools import cached_property
 from posix import (
     stat,  # tests replace the name in `os`
     urandom,
@@ -87,9 +86,11 @@ class Record:
             rest = rest[count:]
         return self.verify(data)
 
-    @cached_property
-    def view(self) -> memoryview:
-        """The data in the page cache. It turns into zeros when the record is freed."""
+    def map(self) -> memoryview:
+        """Return the data in the page cache. It turns into zeros when the record is freed.
+
+        The view holds a descriptor of its own, so the caller must not retain it.
+        """
         size = _HEADER.size + self._length
         try:
             memory = mmap.mmap(self.fileno(), size, prot=mmap.PROT_READ, offset=self._offset)

@@ -40,7 +40,6 @@ from dsm_native._native.tasks.payload import (
 )
 from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import Task
-from dsm_native._native.weak_set import WeakSet
 from dsm_native.arrays.shared_views import count_new_bytes, needs_reducer
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance, unchanged
@@ -49,6 +48,7 @@ from dsm_native.shipping.namespaces import list_wrapped, name_of
 from dsm_native.shipping.tables import Tables
 from dsm_native.tasks.chunk_input import are_stored
 from dsm_native.tasks.copy_space import HAS_LIMIT, crowds_copies
+from dsm_native.tasks.diverted import add_diverted, release_inherited
 from dsm_native.tasks.payloads import (
     LARGE_BYTES,
     STORED,
@@ -68,20 +68,6 @@ BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one uns
 REUSE_S = 1.0  # an unused pickle and its objects are released after one to two such periods
 _ENDS_BYTES = 1024  # compared first, because a refilled buffer usually differs at its ends
 _STORE, _DEFER, _DIVERT = range(3)  # the routes of a new buffer
-
-diverted_results: WeakSet[Record] = WeakSet()  # that are not decoded yet
-_inherited: set[StoredBuffer] = set()
-
-
-@functools.cache
-def _retain_results_at_forks() -> None:
-    """A child may read any finished future, so its record must last as long as the file."""
-
-    def retain() -> None:
-        for record in list(diverted_results):
-            _inherited.update(record.held)
-
-    os.register_at_fork(before=retain)
 
 
 class TaskPayloads(Payloads):
@@ -228,12 +214,16 @@ class TaskPayloads(Payloads):
         if type(outcome := task.outcome) is tuple:
             _, [record] = outcome
             self.retain_result(keys[0], record.held)
-            _retain_results_at_forks()
-            diverted_results.add(record)
+            add_diverted(record)
 
     def store_again(self, codec: int, payload: bytes, buffers: list[Any]) -> Encoded:
-        """Store a result that `open` has copied, without unpickling it."""
-        _, held = self.store_buffers([one.view if type(one) is Record else one for one in buffers])
+        """Store a result that `open` has copied or left in the file, without unpickling it."""
+        if type(record := buffers[0]) is Record:  # it cannot change, so its key identifies it
+            [key] = self.keys_of(codec, payload)
+            entry = living(self._known, key)
+            held = [entry or self._add([record.map()], len(record), _STORE, self._known, key)]
+        else:
+            _, held = self.store_buffers(buffers)
         return store_deferred(without_keys(codec, payload), codec, held), codec, held
 
     def store_buffers(self, parts: list[Any], is_copied: bool = False) -> tuple[bytes, Any]:
@@ -338,6 +328,7 @@ class TaskPayloads(Payloads):
             self._pickles.expire()
             self._tables.expire()
             unchanged.loaded.expire()
+            release_inherited()
         if not self._unreferenced:  # called twice for each task
             return
         for key in self._unreferenced[:]:

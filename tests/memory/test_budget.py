@@ -207,7 +207,7 @@ print(len(copies), b"@" in key)
 TASKS = """
 import os, numpy as np
 from concurrent.futures import wait
-from dsm_native.tasks.task_payloads import diverted_results
+from dsm_native.tasks.diverted import diverted_results, release_inherited
 cluster = open_cluster()
 wait([first := cluster.submit(int)])
 scheduler = first._scheduler
@@ -248,7 +248,7 @@ print(all(is_intact(future.result(), kind) for kind, future in enumerate(futures
     assert crowded.run(TASKS + source) == ("6 True\nTrue", [])
 
 
-def test_forked_child_reads_a_diverted_result_after_its_parent(crowded):
+def test_diverted_result_is_retained_until_a_forked_child_exits(crowded):
     source = """
 import warnings
 warnings.simplefilter("ignore")
@@ -259,11 +259,25 @@ if not (pid := os.fork()):
     os.read(reader, 1)
     os._exit(7 * is_intact(future.result(), 0))
 future.result()
+release_inherited()
 measure_file()
 os.write(writer, b"x")
 print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+while measure_file() >= 8:
+    pass
 """
     assert crowded.run(TASKS + source) == ("7", [])
+
+
+def test_unread_inputs_of_other_tasks_hold_no_descriptors(crowded):
+    crowded.use(63, 0)
+    source = """
+import resource
+resource.setrlimit(resource.RLIMIT_NOFILE, [len(os.listdir("/proc/self/fd")) + 20] * 2)
+wait(futures := [cluster.submit(bytes, MIB) for _ in range(40)])
+print(len(diverted_results), sum(cluster.submit(len, one).result() for one in futures) // MIB)
+"""
+    assert crowded.run(TASKS + source) == ("40 40", [])
 
 
 def test_diverted_data_passes_through_maps_and_dependent_tasks(crowded):

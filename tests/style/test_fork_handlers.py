@@ -23,7 +23,7 @@ HANDLERS = {
         "managed/owned/holds.py",
         "managed/owned/holds.py",
         "stores.py",
-        "tasks/task_payloads.py",
+        "tasks/diverted.py",
     ],
     "the child must release a descriptor or mapping, even if it never calls the package": [
         "_frozen/drafts.py",
