@@ -37,6 +37,18 @@ os.execv(sys.executable, [sys.executable, *{words}])
     assert run_in_small_shm(IMPORTS + source, 256 * MIB).split() == parts.split()
 
 
+def test_a_pipe_carries_a_large_array_under_a_filter():
+    source = f"""
+import threading, numpy as np, dsm_native.mp as mp
+refuse(*(Rule(call, None) for call in {[*HARDENED.split(), *RECENT.split(), "mincore"]}))
+refuse(Rule("pwritev2", errno.EOPNOTSUPP), Rule("madvise", errno.EINVAL))
+reader, writer = mp.Pipe()
+threading.Thread(target=writer.send, args=[np.ones(10**6, int)]).start()
+print(reader.recv().sum())
+"""
+    assert run_in_small_shm(IMPORTS + source) == "1000000\n"
+
+
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two CPUs")
 def test_a_node_on_the_cpu_of_its_sender_survives():
     source = """

@@ -3,6 +3,8 @@
 import collections
 import dataclasses
 import datetime
+import decimal
+import enum
 import functools
 import itertools
 import multiprocessing
@@ -13,6 +15,7 @@ import socket
 import struct
 import sys
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import connection, reduction
 
@@ -138,6 +141,60 @@ def test_messages_after_a_run_of_pickles_are_intact():
     for value in [[b"x" * 20_000, collections.deque()]] * 5 + [b"y" * 20_000] * 70:
         writer.send(value)
         assert reader.recv() == value
+
+
+class Private:
+    __slots__ = ("__number",)
+
+    def __init__(self):
+        self.__number = 1
+
+    def run(self):
+        pass
+
+
+Color, Pair = enum.Enum("Color", "RED GREEN"), collections.namedtuple("Pair", "left right")
+
+
+def create_parts():
+    """Return a new value of each form that a record has."""
+    now, grid = datetime.datetime(2020, 1, 2, tzinfo=datetime.UTC), np.ones((2, 3), "u1")
+    return [
+        *(None, 7, 300, 2**31, -(2**39), 2**50, -(2**71), 0.5, "", str(now), b"", bytes(3)),
+        *(kind(range(size)) for kind in (tuple, list, set, bytearray) for size in range(5)),
+        *(frozenset(), {}, {1: 2}, {1: 2, 3: 4}, collections.Counter("a"), range(3), len, Box),
+        *(now, now.date(), now.time(), now - now, decimal.Decimal(1), uuid.UUID(int=1), *Color),
+        *(Box(1), Pair(1, 2), Private(), Private().run, functools.partial(connect, 1)),
+        *(np.uint8(1), np.float64(1), grid, grid.T, grid[:, ::2], np.array(True), grid.dtype),
+    ]
+
+
+def assert_frame_is_no_longer_than_the_pickle(value):
+    limit, (reader, writer) = len(reduction.ForkingPickler.dumps(value)), mp.Pipe(False)
+    assert len(transfer(value, reader, writer, "recv_bytes")) <= limit, value
+
+
+def test_no_form_of_a_record_makes_a_short_frame_longer():
+    columns = [list(column) for column in zip(*(create_parts() for _ in range(40)), strict=True)]
+    for column in [*columns, [bytes(17_000), bytes(18_000)], [np.ones(2100) for _ in range(3)]]:
+        assert_frame_is_no_longer_than_the_pickle(column[0])
+        assert_frame_is_no_longer_than_the_pickle(column)
+        assert_frame_is_no_longer_than_the_pickle(column.copy())  # its items may now recur
+        for _ in range(5):  # an overrated saving would admit too many of these
+            column += [2**31] * 7
+            assert_frame_is_no_longer_than_the_pickle(column)
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    "value", [None, [2**40] * 50, [2**31] * 9000], ids=["tiny", "short", "long"]
+)
+def test_pipe_holds_as_many_unread_messages_as_the_standard_one(value, duplex):
+    counts = []
+    for _, writer in mp.Pipe(duplex), multiprocessing.Pipe(duplex):
+        os.set_blocking(writer.fileno(), False)
+        counts.append(next(count for count in itertools.count() if attempt(writer.send, value)))
+    assert counts[0] >= counts[1]
 
 
 def attempt(call, *arguments):

@@ -22,7 +22,7 @@ from dsm_native._native.values.cpython_api cimport Class, class_attribute
 from dsm_native._native.values.messages cimport loads
 from libc.errno cimport EINTR, EPIPE, errno
 from libc.stdint cimport INT32_MAX, int32_t, uint32_t
-from posix.mman cimport madvise, mincore
+from posix.mman cimport madvise
 from posix.uio cimport iovec, readv, writev
 
 import copyreg
@@ -46,6 +46,10 @@ cdef extern from "<arpa/inet.h>":
     int getsockopt(int descriptor, int level, int name, void *value, unsigned *length)
     int setsockopt(int descriptor, int level, int name, const void *value, unsigned length)
 
+cdef extern from "<fcntl.h>":
+    enum: F_GETPIPE_SZ
+    int fcntl(int descriptor, int command, ...)
+
 cdef extern from "<sys/uio.h>":
     enum: RWF_NOWAIT, UIO_MAXIOV
     ssize_t pwritev2(int descriptor, const iovec *spans, int count, long offset, int flags)
@@ -53,8 +57,14 @@ cdef extern from "<sys/uio.h>":
 cdef enum:
     LARGE_BYTES = 16384  # a shorter buffer is copied into its record
     SOCKET_BYTES_MAX = 1 << 22  # the kernel doubles this
+    SOCKET_BYTES_DEFAULT = 1 << 18  # rounded up
+    PROTO_BYTES = 2  # a record starts with two of these opcodes, and a pickle with one
+    FRAME_BYTES = 9  # pickle's opcode FRAME
+    FRAMED_RECORD_BYTES_MIN = 8  # the pickle of a shorter record has no FRAME
     PREFIX_BYTES = 11  # TABLE_START and the table's length
     OPCODE_BYTES = 9  # a buffer's opcode and length
+    TABLE_BYTES = 29  # without a buffer, and with the FRAME that pickle omits for a large one
+    TABLE_ENTRY_BYTES = 21  # two lengths, and longer opcodes than those of pickle
     RECORD_ATTEMPTS = 3
     RECORD_RETRY_PERIOD = 61  # a prime, so that it meets each kind of message in a cycle
     POPULATE_WRITE = 23  # for `madvise`; older headers lack the name
@@ -146,13 +156,10 @@ cdef class Transfer:
     cdef void prefault(self) noexcept:
         # One call maps new memory faster than a fault for each page does.
         cdef size_t start, length
-        cdef unsigned char state = 0
         for index in range(self.count):
             start = <size_t>self.spans[index].iov_base & ~(PAGE_BYTES - 1)
             length = self.spans[index].iov_len & ~(PAGE_BYTES - 1)
-            if (length >= 16 * PAGE_BYTES
-                    and mincore(<void *>(start + length - PAGE_BYTES), 1, &state) == 0
-                    and not state & 1):
+            if length >= 32 * PAGE_BYTES:
                 with nogil:
                     madvise(<void *>start, length, POPULATE_WRITE)
 
@@ -250,14 +257,46 @@ cdef object read_large_value(object end, Py_ssize_t size):
     return loads(stream)
 
 
+cdef bint may_block_sooner(object end, bytes record, list buffers, Py_ssize_t excess) except -1:
+    # Programs send, join the sender, and only then receive. Several senders also rely on a short
+    # write being atomic. So a frame may exceed the standard one only if that does not fit either.
+    # In a socket, the table takes the space of the standard frame's separately written length.
+    # `excess` bounds the record's extra bytes. An end that can also read is a socket.
+    cdef Py_ssize_t size = len(record) - excess
+    if buffers and not end._readable:
+        excess += TABLE_BYTES + TABLE_ENTRY_BYTES * (len(buffers) // 2)
+    if excess <= 0:
+        return False
+    for buffer in buffers[1::2]:
+        size += len(buffer) if type(buffer) is bytes else buffer.nbytes
+    if end._readable:
+        return size <= SOCKET_BYTES_DEFAULT
+    return size <= fcntl(find_descriptor(end), F_GETPIPE_SZ)
+
+
+cdef bytes create_record(object end, object value, list buffers):
+    cdef bytes record
+    cdef Py_ssize_t excess
+    record, excess = dump_with_offsets(value, reducers, PROTOCOL, buffers, LARGE_BYTES)
+    if record is None:
+        return None
+    if buffers or len(record) - excess >= FRAMED_RECORD_BYTES_MIN:
+        excess += PROTO_BYTES - FRAME_BYTES
+    else:
+        record = record[PROTO_BYTES:]
+    return None if may_block_sooner(end, record, buffers, excess) else record
+
+
 cdef object serialize(object end, object value, list buffers):
     # An attempt at a record may fail only at the value's last item. After a few failures in a row,
-    # most messages therefore go straight to pickle. Both forms mean the same.
+    # most messages therefore go straight to pickle. Both forms mean the same. A much shorter record
+    # does not end such a run, because it saves less time than a failure costs.
     cdef size_t count = end._pickle_count
     if count < RECORD_ATTEMPTS or count % RECORD_RETRY_PERIOD == 0:
-        record = dump_with_offsets(value, reducers, PROTOCOL, buffers, LARGE_BYTES)
+        record = create_record(end, value, buffers)
         if record is not None:
-            end._pickle_count = 0
+            if count and (buffers or 4 * len(record) >= end._pickle_bytes):
+                end._pickle_count = 0
             return record
         buffers.clear()
     end._pickle_count = count + 1
@@ -265,13 +304,15 @@ cdef object serialize(object end, object value, list buffers):
     pickler = Pickler(file, PROTOCOL)
     pickler.dispatch_table = dispatch_table | reducers
     pickler.dump(value)
+    end._pickle_bytes = file.tell()
     return file.getbuffer()
 
 
 class Connection(Standard):
     """An end of `dsm_native.mp.Pipe`."""
 
-    _pickle_count = 0  # messages since the last record
+    _pickle_count = 0  # of the current run
+    _pickle_bytes = 0  # the length of the last pickle
 
     @cython.binding(True)
     def send(self, obj):

@@ -54,6 +54,7 @@ cdef extern from *:
     #endif
     """
     uint64_t swap_bytes "__builtin_bswap64"(uint64_t word)
+    int count_redundant_bits "__builtin_clrsbll"(int64_t number)
     int PySys_Audit(const char *event, const char *format, ...) except -1
 
 cdef bytes HEADER = b"\x80\x05\x80\x05"
@@ -152,6 +153,8 @@ cdef bytes write_bytes(object value, object reduction, bint can_grow, const Opti
     try:
         if not write_record(&writer, value, reduction, buffer, can_grow, options):
             return None
+        if options.excess != NULL:
+            options.excess[0] = writer.excess
         if writer.grown == NULL:
             return buffer[:writer.at - writer.start]
         resize_bytes(&writer.grown, writer.at - writer.start)
@@ -231,13 +234,17 @@ def dump_with_offsets(value, dict reducers not None, int protocol, list buffers 
     """Return a record as `dump_message` does, for a caller that puts the buffers back in band.
 
     The list gets the offset of each NEXT_BUFFER, followed by its object. The reader must supply a
-    bytes object for a bytes object.
+    bytes object for a bytes object. The second result bounds the bytes by which the record exceeds
+    the value's pickle, apart from their headers and the buffers.
     """
+    cdef Py_ssize_t excess = 0
     cdef Options options = STORED
     options.arrays, options.buffers = Py_None, <PyObject *>buffers
     options.reducers, options.protocol = <PyObject *>reducers, protocol
     options.buffer_bytes_min, options.lists_offsets = buffer_bytes_min, True
-    return write_bytes(value, None, True, &options)
+    options.excess = &excess
+    record = write_bytes(value, None, True, &options)
+    return record, excess
 
 
 cpdef object load_with_buffers(object stream, object buffers):

@@ -34,6 +34,7 @@ cdef bint write_dtype(Writer *writer, object dtype, PyObject *shared) except -1:
             not dtype.isnative or dtype.metadata is not None or dtype.names is not None):
         return False
     code = f"{dtype.kind}{<long>dtype.itemsize}"
+    writer.excess -= 13
     return (write_raw(writer, <char *>DTYPE_CLASS, len(DTYPE_CLASS)) and write_opcode(writer, MARK)
             and write_text(writer, <PyObject *>code) and write_number(writer, NEWFALSE, NEWTRUE, 1)
             and write_opcode(writer, TUPLE) and write_created(writer, REDUCE, shared))
@@ -57,6 +58,7 @@ cdef bint write_scalar(Writer *writer, object scalar, PyObject *shared, int dept
     cdef Py_buffer view
     dtype = scalar.dtype
     PyObject_GetBuffer(scalar, &view, PyBUF_SIMPLE)
+    writer.excess += view.len == 1  # Python shares such bytes objects
     try:
         return (write_scalar_function(writer) and write_opcode(writer, MARK)
                 and write_value(writer, <PyObject *>dtype, depth)
@@ -72,6 +74,7 @@ cdef bint write_array_class(Writer *writer, PyObject *kind) except -1:
     cdef size_t state = memo_entry(writer, kind).state
     if state != UNSEEN:
         return write_reference(writer, state)
+    writer.excess -= 18  # pickle names a function of numpy
     return name_class(kind, &name) and write_global(writer, kind, &name)
 
 
@@ -95,6 +98,7 @@ cdef bint write_wrapping_array(Writer *writer, object array, Py_buffer *view, Py
         ok = (ok and write_number(writer, BYTEARRAY8, view.len, 8)
               and write_raw(writer, view.buf, view.len))
     if not PyBuffer_IsContiguous(view, c'C'):
+        writer.excess += 2
         ok = (ok and write_number(writer, BININT1, 0, 1) and write_opcode(writer, NONE)
               and write_text(writer, <PyObject *>"F"))
     return ok and write_opcode(writer, TUPLE) and write_created(writer, REDUCE, shared)

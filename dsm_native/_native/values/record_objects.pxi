@@ -220,6 +220,9 @@ cdef inline bint write_line(Writer *writer, const char *text, size_t length) exc
 
 
 cdef bint write_global(Writer *writer, PyObject *definition, const ClassName *name) except -1:
+    if writer.has_global:  # pickle writes the name of a module once
+        writer.excess += max(<Py_ssize_t>name.module_length - 3, 0)
+    writer.has_global = True
     return (write_opcode(writer, GLOBAL) and write_line(writer, name.module, name.module_length)
             and write_line(writer, name.qualname, name.qualname_length)
             and write_memoize(writer, memo_entry(writer, definition)))
@@ -299,6 +302,8 @@ cdef bint write_slots(Writer *writer, PyObject *instance, PyObject *names, int d
     for i in range(Py_SIZE(names)):
         name = PySequence_Fast_ITEMS(names)[i]
         value = stored_attribute(instance, <object>name)
+        if Py_REFCNT(name) == 1:  # a mangled name, which each instance repeats
+            writer.excess += PyUnicode_GET_LENGTH(name) + 1
         if value != NULL and not (write_value(writer, name, depth)
                                   and write_value(writer, value, depth)):
             return False
@@ -354,6 +359,7 @@ cdef PyObject *unknown_safety(PyObject *method) noexcept:
 cdef bint write_uuid_state(Writer *writer, PyObject *instance, int depth) except -1:
     cdef PyObject *number = stored_attribute(instance, "int")
     cdef PyObject *safety = stored_attribute(instance, "is_safe")
+    writer.excess += 3  # pickle writes the key once
     return (number != NULL and safety != NULL
             and safety == unknown_safety(borrow_attribute(Py_TYPE(instance), "__getstate__"))
             and write_number(writer, EMPTY_DICT, MARK, 1)
@@ -363,6 +369,7 @@ cdef bint write_uuid_state(Writer *writer, PyObject *instance, int depth) except
 
 cdef bint write_getattr(Writer *writer, PyObject *owner, PyObject *name, PyObject *shared,
                         int depth) except -1:
+    writer.excess += len(GETATTR)
     return (owner != NULL and name != NULL and write_raw(writer, <char *>GETATTR, len(GETATTR))
             and write_opcode(writer, MARK) and write_value(writer, owner, depth)
             and write_item(writer, name, depth, False) and write_opcode(writer, TUPLE)
@@ -376,6 +383,7 @@ cdef bint write_call(Writer *writer, object value, Form form, PyObject *shared,
     cdef ClassName name
     if form == TIMEZONE and <PyObject *>value == class_attribute(<Class *>kind, "utc"):
         # Its reduction returns this singleton too, but takes two calls.
+        writer.excess += 6
         return (name_class(kind, &name) and write_raw(writer, <char *>UTC, len(UTC))
                 and write_memoize(writer, memo_entry(writer, <PyObject *>value)))
     if form == ZONE_INFO:
@@ -413,6 +421,7 @@ cdef bint write_callable(Writer *writer, PyObject *value, Plan plan, PyObject *s
             writer, stored_attribute(value, "__self__"), stored_attribute(part, "__name__"),
             shared, depth)
     part = borrow_item(PyFunction_GET_GLOBALS(plan.names), "_rebuild_partial")
+    writer.excess += 24  # each one repeats that name
     return (part != NULL and write_value(writer, part, depth) and write_opcode(writer, MARK)
             and write_value(writer, stored_attribute(value, "func"), depth)
             and write_value(writer, stored_attribute(value, "args"), depth)

@@ -9,6 +9,9 @@
 # Most short records repeat no object. The first pass therefore omits MEMOIZE, and gives up at the
 # first repetition or when the record outgrows its buffer. It tracks a short string only as a key
 # of an inner dict, where repetitions are common, and otherwise writes the string again.
+#
+# A pipe must know whether a record may be longer than the value's pickle. So each form that can be
+# longer adds its extra bytes to `excess`, and the common shorter forms subtract what they save.
 
 cdef enum:
     MEMO_STACK_ENTRIES = 64
@@ -57,6 +60,7 @@ cdef struct Options:  # all zero for a stored value without arrays
     PyObject *buffers  # the list of objects whose bytes are out of band, or NULL
     Py_ssize_t buffer_bytes_min  # from this size on, an array is out of band, or refused
     bint lists_offsets  # whether `buffers` has the offset of NEXT_BUFFER before each object
+    Py_ssize_t *excess  # receives the writer's, unless NULL
     bint indexes_constants  # whether `classes` may also hold constants
     int protocol  # that of `multiprocessing` for a message, else 0
 
@@ -72,6 +76,8 @@ cdef struct Writer:
     bint needs_second_pass
     bint is_plain  # only scalars, dicts, lists and tuples so far
     bint paused_collector
+    bint has_global
+    Py_ssize_t excess
     MemoEntry *memo  # open addressing; NULL until it is needed
     size_t memo_mask, memoized_count, plan_count
     size_t memo_capacity_left  # entries that may be added before the memo grows
@@ -90,7 +96,8 @@ cdef inline void start_writer(Writer *writer, unsigned char *buffer, bint can_gr
     writer.memoizes = memoizes
     writer.needs_second_pass = False
     writer.is_plain = True
-    writer.paused_collector = False
+    writer.paused_collector = writer.has_global = False
+    writer.excess = 0
     writer.memo = NULL
     writer.memo_mask = writer.memo_capacity_left = writer.memoized_count = writer.plan_count = 0
 
@@ -220,6 +227,7 @@ cdef inline bint write_memoize(Writer *writer, MemoEntry *entry) except -1:
 
 cdef inline bint write_created(Writer *writer, unsigned char opcode, PyObject *shared) except -1:
     # Writes the opcode that creates an object. `shared` is the object if it may recur, else NULL.
+    writer.excess -= shared == NULL  # pickle memoizes every object
     return write_opcode(writer, opcode) and (
         shared == NULL or write_memoize(writer, memo_entry(writer, shared)))
 
@@ -256,6 +264,7 @@ cdef bint write_long(Writer *writer, PyObject *value) except -1:
     if length > 255 or not write_number(writer, LONG1, length, 1) or not reserve(writer, length):
         return False
     long_to_bytes(value, writer.at, length)
+    writer.excess += writer.at[length - 1] == 0xFF
     writer.at += length
     return True
 
@@ -271,6 +280,7 @@ cdef inline bint write_integer(Writer *writer, PyObject *value) except -1:
         return write_number(writer, BININT2, <uint64_t>number, 2)
     if number == <int32_t>number:
         return write_number(writer, BININT, <uint64_t>number, 4)
+    writer.excess += count_redundant_bits(number) >> 3
     return write_opcode(writer, LONG1) and write_number(writer, 8, <uint64_t>number, 8)
 
 
@@ -290,8 +300,11 @@ cdef bint write_value(Writer *writer, PyObject *value, int depth) except -1:
         return write_opcode(writer, NEWTRUE if value == Py_True else NEWFALSE)
     if Py_REFCNT(value) == 1:
         if PyUnicode_CheckExact(value):
+            writer.excess -= 1
             return write_text(writer, value)
         return write_compound(writer, value, NULL, depth + 1)
+    if PyTuple_CheckExact(value) and Py_SIZE(value) == 0 and writer.options.excess != NULL:
+        return write_opcode(writer, EMPTY_TUPLE)  # shorter than a reference
     entry = memo_entry(writer, value)
     if entry.state != UNSEEN:
         return write_reference(writer, entry.state)
@@ -317,6 +330,7 @@ cdef inline bint write_item(Writer *writer, PyObject *value, int depth,
     if not (writer.memoizes or is_inner_key or length > REPEATED_LENGTH_MAX) or (
             Py_REFCNT(value) == 1):
         writer.at = at + 2 + length
+        writer.excess -= 1
     elif writer.options.indexes_constants:
         return write_value(writer, value, depth)
     else:
@@ -356,6 +370,7 @@ cdef bint write_items(Writer *writer, PyObject *sequence, Py_ssize_t first, Py_s
 
 cdef inline bint write_tuple(Writer *writer, PyObject *items, PyObject *shared,
                              int depth) except -1:
+    writer.excess += Py_SIZE(items) <= 3  # pickle needs no MARK
     if Py_SIZE(items) == 0:
         return write_created(writer, EMPTY_TUPLE, shared)
     return (write_items(writer, items, 0, Py_SIZE(items), depth)
@@ -365,7 +380,9 @@ cdef inline bint write_tuple(Writer *writer, PyObject *items, PyObject *shared,
 cdef inline bint write_list(Writer *writer, PyObject *items, PyObject *shared, int depth) except -1:
     cdef Py_ssize_t first = 0, end, count = Py_SIZE(items)
     if shared == NULL:
+        writer.excess -= min(count, 2)
         return write_items(writer, items, 0, count, depth) and write_opcode(writer, LIST)
+    writer.excess += count == 1
     if not write_created(writer, EMPTY_LIST, shared):
         return False
     while first < count:
@@ -381,6 +398,7 @@ cdef inline bint write_dict(Writer *writer, PyObject *mapping, PyObject *shared,
     cdef Py_ssize_t at = 0, left = PyDict_GET_SIZE(mapping), batch
     cdef PyObject *key
     cdef PyObject *item
+    writer.excess += left == 1
     if not write_created(writer, EMPTY_DICT, shared):
         return False
     while left:
@@ -403,6 +421,7 @@ cdef inline bint write_dict(Writer *writer, PyObject *mapping, PyObject *shared,
 cdef bint write_set(Writer *writer, PyObject *items, PyObject *shared, int depth) except -1:
     cdef bint is_frozen = PyFrozenSet_CheckExact(items)
     cdef PyObject *item
+    writer.excess += 0 if <object>items else 2
     if not ((is_frozen or write_created(writer, EMPTY_SET, shared)) and write_opcode(writer, MARK)):
         return False
     for element in <object>items:
@@ -456,6 +475,7 @@ cdef bint write_contents(Writer *writer, PyObject *value, PyObject *shared, int 
     if PySet_CheckExact(value) or PyFrozenSet_CheckExact(value):
         return write_set(writer, value, shared, depth)
     if PyByteArray_CheckExact(value):
+        writer.excess += 1 if Py_SIZE(value) > 1 else 5
         return (write_number(writer, BYTEARRAY8, Py_SIZE(value), 8)
                 and write_raw(writer, PyByteArray_AS_STRING(value), Py_SIZE(value))
                 and (shared == NULL or write_memoize(writer, memo_entry(writer, shared))))
