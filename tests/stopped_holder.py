@@ -39,7 +39,7 @@ def stopped_holder(cluster: dsm.Cluster) -> Iterator[subprocess.Popen[str]]:
 
 def stop_inside(pid: int, probe: Callable[[], object]) -> str:
     """Stop the process while it holds the lock that the probe needs. Return the probe's error."""
-    for _ in range(200):
+    for _ in range(2000):  # some operations hold their lock for a few percent of their time
         stop(pid)
         try:
             probe()
