@@ -585,6 +585,7 @@ def _region_again(
 
 
 _applications: dict[tuple[str, str], Application] = {}
+opened_applications = _applications.keys()  # a live view, which is cheaper to test than a call
 _received_revisions: dict[str, int] = {}  # by URL, also for applications that are not open
 _opening = declare_lock()
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
 from dsm_native._native.values.record_codec import dump_indexed, loads
-from dsm_native.etcd.application import observed_revisions
+from dsm_native.etcd.application import observed_revisions, opened_applications
 from dsm_native.scale.messages import ATOMS, decode_outcome, encode_failure, encode_result
 from dsm_native.shipping.pickling import pickled
 from dsm_native.tasks.item_types import check_for
@@ -72,7 +72,7 @@ def run_entries(function: Any, form: Form, classes: Any, _state: object, run: An
             elif type(entry) is tuple:
                 (entry,) = entry
             result = function(entry)
-            if revisions := observed_revisions():
+            if opened_applications and (revisions := observed_revisions()):
                 return _encode_general(result, revisions)
             return result if type(result) in ATOMS else dump(result)
         except BaseException as error:  # SystemExit would terminate the engine's worker
