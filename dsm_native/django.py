@@ -25,7 +25,7 @@ from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from dsm_native._native.parsing import parse_count, parse_seconds
-from dsm_native._native.stalls import StalledError, call_step
+from dsm_native._native.stalls import StalledError, call_plainly, call_step
 from dsm_native.cache.batches import (
     add_entry,
     add_number,
@@ -124,14 +124,17 @@ def _origin_of(params: Mapping[str, Any], aliases: Mapping[str, Mapping[str, Any
     return Origin(names[0], tuple(names[1:]), "" if params.get("KEY_FUNCTION") else f"{prefix}:")
 
 
-def _inline(method: str, writes: bool = True) -> Callable[..., Awaitable[Any]]:
+def _inline(original: Callable[..., Any], writes: bool = True) -> Callable[..., Awaitable[Any]]:
     """Build the async form of a method that needs no thread, unless there is a backing store."""
+    method = original.__name__
 
     async def call(self: Cache, *arguments: Any, **keywords: Any) -> Any:
         function, cache = getattr(self, method), self._cache
         storage, line = cache._storage, id(cache) if writes else None
         if storage.loads or storage.saves:
             return await sync_to_async(function)(*arguments, **keywords)
+        if getattr(function, "__func__", None) is not original:  # an override must run only once
+            return function(*arguments, **keywords)
         step = partial(function, **keywords) if keywords else function
         try:
             return call_step(line, step, *arguments)
@@ -213,7 +216,7 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: Any = None) -> bool:
         if self._ttl(timeout) <= 0:
-            return self.delete(key, version=version)
+            return call_plainly(partial(self.delete, key, version=version))  # it may be overridden
         key = self.make_and_validate_key(key, version=version)
         await_batch(self._cache, key)
         return self._cache.touch(key, self._ttl(timeout))
@@ -317,11 +320,11 @@ class Cache(BaseCache):  # type: ignore[misc]
         return True
 
     # Django builds several of these from separate reads and writes, which is not atomic.
-    aget = _inline("get", writes=False)
-    ahas_key = _inline("has_key", writes=False)
-    atouch = _inline("touch")
-    adelete = _inline("delete")
-    aincr = _inline("incr")
+    aget = _inline(get, writes=False)
+    ahas_key = _inline(has_key, writes=False)
+    atouch = _inline(touch)
+    adelete = _inline(delete)
+    aincr = _inline(incr)
     aincr_version = _in_thread("incr_version")
     aget_or_set = _in_thread("get_or_set")
     aget_many = _in_thread("get_many")

@@ -55,6 +55,15 @@ def call_step(line, step, /, *arguments):
         allow_stalls(was_allowed)
 
 
+def call_plainly(function, /, *arguments):
+    """Return `function(*arguments)` without stalls. A step calls the program's code this way."""
+    cdef bint was_allowed = allow_stalls(False)
+    try:
+        return function(*arguments)
+    finally:
+        allow_stalls(was_allowed)
+
+
 def is_in_step():
     """Return whether the caller may stall."""
     return may_stall
@@ -82,27 +91,32 @@ cpdef bint is_still_stalled() noexcept:
     return may_stall and dsm_os_monotonic_ns() - stalled_at < RECENT_NS and is_stopped(&stopped)
 
 
-cdef bint find_stopped(const dsm_space *space) noexcept:
-    global stopped
+cdef bint find_stopped(const dsm_space *space, long pid) noexcept:
+    # Records a stopped process of the cluster. A `pid` of 0 matches any.
+    global stalled_at, stopped
     cdef dsm_os_process process
     cdef uint32_t index
     for index in range(dsm_space_slots(space)):
-        if dsm_space_living(space, index, &process) and is_stopped(&process):
+        if dsm_space_living(space, index, &process) and pid in (0, process.pid) and (
+                is_stopped(&process)):
             stopped = process
+            stalled_at = dsm_os_monotonic_ns()
             return True
     return False
 
 
-def must_stall(Handle handle not None):
+def must_stall(Handle handle not None, long holder_pid):
     """Return whether the caller, which has waited for a lock, must call `raise_stall`."""
-    global stalled_at
-    if may_stall and handle.cluster != NULL and (is_still_stalled() or find_stopped(handle.space)):
-        stalled_at = dsm_os_monotonic_ns()
+    if not may_stall or handle.cluster == NULL:
+        return False
+    if holder_pid and find_stopped(handle.space, holder_pid):
         return True
-    return False
+    # Behind a running holder, only a full slice renews the record. Otherwise ordinary contention
+    # would stall for as long as an unrelated process is stopped.
+    return is_still_stalled() or find_stopped(handle.space, 0)
 
 
 cdef int check_stall(Handle handle, const dsm_fault *fault, object subject) except -1:
-    if may_stall and must_stall(handle):
+    if may_stall and must_stall(handle, fault.process.pid):
         raise_stall(handle, lock_error(fault, subject, handle.lock_timeout))
     return 0

@@ -288,11 +288,12 @@ def _run_exclusively(cache: Cache[Any, Any], work: Callable[[], object]) -> None
     deadline = time.monotonic() + handle.lock_timeout
     limit = STALL_POLL_S if is_in_step() else handle.lock_timeout
     while not run_locked(lock, 0 if is_still_stalled() else limit, complete_and_work):
+        holder = lock.holder
         error = LockTimeoutError(
-            f"cannot access cache {cache.name!r}: {lock.holder} did not finish writing several "
+            f"cannot access cache {cache.name!r}: {holder} did not finish writing several "
             f"keys within {handle.lock_timeout} s. Nothing was changed; check that process"
         )
-        if must_stall(handle):
+        if must_stall(handle, holder.pid if holder else 0):
             raise_stall(handle, error)
         if not is_in_step() or time.monotonic() >= deadline:
             raise error

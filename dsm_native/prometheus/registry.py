@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dsm_native import attached
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_name
+from dsm_native._native.stalls import StalledError, call_plainly
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import KeyTooLongError, LockTimeoutError, StoreFullError, UsageError
@@ -109,7 +110,7 @@ class CollectorRegistry:
             yield from store.collect(cluster._handle, None if self._reports_all else self._metrics)
         for collector in list(self._collectors.values()):
             try:
-                metrics = list(collector.collect())
+                metrics = call_plainly(_list_metrics, collector)
             except Exception as error:
                 warn("cannot report collector %r: it raised %r", collector, error)
             else:
@@ -118,6 +119,10 @@ class CollectorRegistry:
 
 REGISTRY = CollectorRegistry()
 REGISTRY._reports_all = True
+
+
+def _list_metrics(collector: Collector) -> list[Metric]:
+    return list(collector.collect())
 
 
 def publish_local_state(cluster: ClusterLike) -> None:
@@ -136,7 +141,9 @@ def publish_local_state(cluster: ClusterLike) -> None:
     for gauge, function in list(gauge_functions.values()):
         if gauge._cluster in names:
             try:
-                gauge.set(function())
+                gauge.set(call_plainly(function))
+            except StalledError:  # this scrape reports the previous value
+                pass
             except Exception as error:
                 warn("cannot update gauge %r from its function: %r", gauge.name, error)
 
@@ -166,6 +173,8 @@ def generate_latest(
             return format_page(registry._collect(cluster))
     if source is REGISTRY:
         source = cluster if registry and cluster else attached.only(None, "generate_latest()")
-    if hasattr(source, "collect"):
+    if type(source) is CollectorRegistry:
         return format_page(source.collect())
+    if hasattr(source, "collect"):
+        return call_plainly(lambda: format_page(source.collect()))
     return format_page(REGISTRY._collect(source), exposition(source.stats()))

@@ -25,7 +25,7 @@ from dsm_native._native.parsing import Duration
 from dsm_native._native.primitives.queue import QueueCore
 from dsm_native._native.primitives.sync import publish_session_for
 from dsm_native._native.regions.region import RegionCore
-from dsm_native._native.stalls import StalledError, call_step
+from dsm_native._native.stalls import StalledError, call_plainly, call_step
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
@@ -88,7 +88,7 @@ class Delivery(Generic[Item]):
     def __del__(self) -> None:
         if getattr(self, "_open", False) and os.getpid() == self._pid:
             with contextlib.suppress(DSMError):  # the cluster may have stopped
-                self._abandon()
+                call_plainly(self._abandon)  # the garbage collector may run during a step
                 warnings.warn(
                     f"a delivery from queue {self._queue.name!r} was dropped without ack() or "
                     "nack(), so its item was requeued; finish it or use it in a `with` block",

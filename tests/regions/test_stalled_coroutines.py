@@ -19,7 +19,13 @@ from stopped_holder import stop_inside
 
 import dsm_native as dsm
 from dsm_native import prometheus
-from dsm_native._native.stalls import call_step, stalled_lines
+from dsm_native._native.stalls import (
+    call_step,
+    is_in_step,
+    is_still_stalled,
+    must_stall,
+    stalled_lines,
+)
 from dsm_native.cache import batches
 from dsm_native.regions import sessions
 
@@ -299,3 +305,56 @@ def test_scrape_and_tracker_do_not_wait_for_a_stopped_writer(single):
         asyncio.run(main())
     assert sent.get_nowait()["status"] == 200
     eventually(lambda: registry.get_sample_value("stalled_seconds_count") == 1, "it is counted")
+
+
+def test_stopped_bystander_does_not_prolong_a_stall(single):
+    def pause(_):
+        write_of(single)()
+        signal.raise_signal(signal.SIGSTOP)
+
+    def contend():
+        call_step(None, must_stall, single._handle, os.getpid())
+
+    def has_ended():
+        if is_stalled := call_step(None, is_still_stalled):
+            contend()
+        return not is_stalled
+
+    with Child(pause) as bystander:
+        os.waitpid(bystander.pid, os.WUNTRACED)
+        with stopped_in(write_of(single)) as holder:
+            holder.signal(signal.SIGCONT)
+            assert not call_step(None, is_still_stalled)
+        contend()
+        eventually(has_ended, "steps wait for running holders again")
+
+
+def test_overridden_django_method_runs_once_behind_a_stopped_process(single, label, monkeypatch):
+    queue = single.queue(label)
+
+    class Audited(pytest.importorskip("dsm_native.django").Cache):
+        def incr(self, key):
+            super().incr(key)
+            queue.qsize()
+
+    cache = Audited(single.name, {})
+    cache.set(label, 0)
+    with stopped_in(queue._counts):
+        monkeypatch.setattr(single._handle, "lock_timeout", 0.5)
+        with pytest.raises(dsm.LockTimeoutError):
+            asyncio.run(cache.aincr(label))
+    assert cache.get(label) == 1
+
+
+def test_collectors_of_an_awaited_scrape_make_plain_calls(single):
+    registry, in_step = prometheus.CollectorRegistry(cluster=single), []
+
+    class Collector:
+        def collect(self):
+            in_step.append(is_in_step())
+            yield from ()
+
+    registry.register(Collector())
+    for app in map(prometheus.make_asgi_app, [registry, Collector()]):
+        asyncio.run(app({"type": "http"}, partial(load, {"type": "http.request"}), load))
+    assert in_step == [False, False]
