@@ -128,7 +128,7 @@ def test_every_private_attribute_of_another_package_is_listed():
     files = [*Path(dsm.__file__).parent.rglob("*.p[yx]*")]
     sources = [path.read_text() for path in files if path.suffix != ".pyc"]
     own_modules = {name for path in files for name in (path.stem, path.parent.name)}
-    documented = {"_asdict", "_current_frames", "_get_running_loop", "_getframe"}
+    documented = {"_asdict", "_current_frames", "_get_running_loop", "_getframe", "_make"}
     documented |= {"_name_", "_value_"}  # of enums
     documented |= {"_utils", "_main__"}  # PyTorch's hook, and the end of both names of a script
     listed = set(re.findall(r"\w+", Path(upstream.__file__).read_text()))
