@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
+import weakref
 
 from dsm_native._native.values.script_names import frozen_names
 from dsm_native._typing import Any
@@ -17,6 +18,21 @@ from dsm_native._typing import Any
 _GLOBAL = rb"(?s)%b(?<=\x8c.%b)(\.[\w.\x80-\xff]{1,255})?\x94?\x93"
 
 _bound: dict[str, Any] = {}  # the definitions that this module has added to `__main__`
+VERSIONS_MAX = 4
+
+
+class _Holder:
+    """The latest definitions of one name, shared by all containers that use it.
+
+    The garbage collector does not traverse an image. If a definition's globals refer to its
+    container, only the bound on the versions frees both.
+    """
+
+    def __init__(self) -> None:
+        self.versions: list[Any] = []
+
+
+_holders: weakref.WeakValueDictionary[str, _Holder] = weakref.WeakValueDictionary()
 
 
 def find_definitions(data: memoryview) -> dict[str, Any]:
@@ -31,12 +47,25 @@ def find_definitions(data: memoryview) -> dict[str, Any]:
     return definitions
 
 
-def bind_definitions(definitions: dict[str, Any]) -> None:
-    """Let reads and tasks find unpickled definitions. The script's own names stay as they are."""
+def bind_definitions(definitions: dict[str, Any]) -> object:
+    """Let reads and tasks find unpickled definitions. The script's own names stay as they are.
+
+    Returns:
+        An object that the container must retain.
+    """
     main = sys.modules["__main__"]
     if hasattr(type(main), "__getattr__"):
-        return  # a node finds the definitions of each submitter itself (shipping/definitions.py)
+        # A node finds the definitions of each submitter itself, but refers to them only weakly.
+        return [_hold(name, definition) for name, definition in definitions.items()]
     frozen_names.update(definitions)
     for name, definition in definitions.items():
         if name not in vars(main) or (name in _bound and vars(main)[name] is _bound[name]):
             vars(main)[name] = _bound[name] = definition
+    return None
+
+
+def _hold(name: str, definition: Any) -> _Holder:
+    holder = _holders.setdefault(name, _Holder())
+    if not any(known is definition for known in holder.versions):
+        holder.versions = [*holder.versions, definition][-VERSIONS_MAX:]
+    return holder

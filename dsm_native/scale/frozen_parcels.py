@@ -18,7 +18,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import View, load_frozen, locate_view
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
-from dsm_native.scale.parcels import Parcel, load_shared
+from dsm_native.scale.parcels import Parcel, load_shared, retain_with_parcel
 
 COPIED_BYTES_MAX = 1 << 20  # of a container in its first call. A parcel takes about as long.
 RETAINED_MIN, RETAINED_MAX, RETAINED_BYTES_MAX = 8, 64, 1 << 29
@@ -89,8 +89,10 @@ def reduce_frozen(engine: Engine, view: View, needs: Any) -> Any:
         return _load, (entry.parcel.key, [getattr(script, name, None) for name in entry.names])
 
 
-def _load(key: str, _definitions: list[Any]) -> Any:
+def _load(key: str, definitions: list[Any]) -> Any:
     """Return the container on a node, which has bound the script's classes by unpickling them."""
+    if definitions:
+        retain_with_parcel(key, definitions)  # the node refers to them only weakly
     return load_shared(key)
 
 

@@ -174,6 +174,12 @@ def load_shared(key: str) -> Any:
     return retain_value(key, map_file(file.number), partial(_is_held, file))
 
 
+def retain_with_parcel(key: str, values: list[Any]) -> None:
+    """Keep values alive on this node while the host has the parcel."""
+    if not get_retained(name := (key, *map(id, values))):
+        retain(name, values, partial(_is_held, _require_copy(key)))
+
+
 def load_private(key: str) -> Any:
     """Return a new copy of a parcel's value. Its arrays share each page until they change it."""
     file = _require_copy(key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
@@ -67,12 +68,19 @@ def test_medium_frozen_part_becomes_a_parcel_at_its_second_use(hosts):
     assert ["parcel" in file for file in files] == [False] + [True] * 11
 
 
-def test_frozen_table_brings_the_classes_of_the_script(hosts, monkeypatch):
+def read_price_after_collection(table):
+    gc.collect()
+    return table[0].price
+
+
+@pytest.mark.parametrize("create", [create_executor, partial(HostsPool, linger=0, nodes=2)])
+@pytest.mark.parametrize("size", [1, 1 << 21])
+def test_frozen_table_brings_the_classes_of_the_script(hosts, monkeypatch, size, create):
     kind = type("Product", (), {"__module__": "__main__", "price": 7})
     monkeypatch.setattr(sys.modules["__main__"], "Product", kind, raising=False)
-    table = dsm.freeze([kind(), bytes(1 << 21)])
-    with create_executor(hosts.client) as pool:
-        assert list(pool.map(lambda it: it[0].price, [table] * 4)) == [7] * 4
+    table = dsm.freeze([kind(), bytes(size)])
+    with create(hosts.client) as pool:
+        assert list(pool.map(read_price_after_collection, [table] * 4)) == [7] * 4
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 64, 100, 4096])

@@ -14,6 +14,7 @@ frozen_names: set[str]
 
 @final
 class Image:
+    definitions: object
     shared_copy: Image | None
     shared_parts: dict[tuple[int, ...], Image] | None
     @property

@@ -192,9 +192,9 @@ cdef object decode_view(View view, bint shares_arrays):
 
 def load_frozen(data, definitions=None):
     """Unpickle a frozen container, given the definitions of the script that its items use."""
-    if definitions:
-        resolve("frozen_images").bind_definitions(definitions)
+    held = resolve("frozen_images").bind_definitions(definitions) if definitions else None
     cdef Image image = resolve("frozen_images").adopt(memoryview(data))
+    image.definitions = held
     return read(image, image.root)
 
 

@@ -73,6 +73,7 @@ cdef class Image:
     cdef readonly str path  # of the frozen file that holds the image, or None
     cdef public object shared_copy  # of a stored image, once a task has needed one
     cdef public object shared_parts  # the copies of its large parts until then (images.py)
+    cdef public object definitions  # on a node, keeps the classes of its items alive
     cdef ShapeCache shapes
     cdef object private_memory  # to which `base` points instead of `memory` (private.pxi)
     cdef bint is_changed  # whether a check has found a private write
