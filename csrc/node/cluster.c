@@ -225,12 +225,21 @@ static dsm_status remove_incomplete(const dsm_space *space, const char *name) {
   return dsm_os_segment_unlink_own(segment, &space->control);
 }
 
+/* The linger time of another layout cannot be read, so such a cluster never counts as expired. */
+static bool lingers_in_other_layout(const dsm_control_shm *control) {
+  return control->layout_version && control->layout_version != DSM_LAYOUT_VERSION &&
+         dsm_load_acquire_u32(&control->detached) == DSM_DETACHED;
+}
+
 static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, bool abandoned,
                         dsm_clearing which) {
   const dsm_space *space = call->space;
   bool exclusive = dsm_os_file_lock(&space->control, DSM_FILE_LOCK_KEEPING, DSM_OS_EXCLUSIVE);
   dsm_status status = check_control(call, cluster, name);
   if (status == DSM_NO_CLUSTER) return exclusive ? remove_incomplete(space, name) : DSM_RETRY;
+  if (status == DSM_LAYOUT && which == DSM_CLEAR_EXPIRED &&
+      lingers_in_other_layout(dsm_space_control(space)))
+    return DSM_EXISTS;
   abandoned = abandoned && exclusive;
   if (status == DSM_CORRUPT || status == DSM_LAYOUT ||
       (status == DSM_OK && is_foreign(space) && !abandoned)) {

@@ -107,7 +107,7 @@ def clean_expired() -> list[str]:
 def _clean(expired: bool) -> list[str]:
     found = segments()
     names = _clusters(found)
-    if expired:  # the linger time of another layout cannot be read, so its data is kept
+    if expired:  # `clear` would spare these too, but it locks their files
         names = [name for name in names if not (other_layout(name) and detached(name))]
     cleared = [name for name in names if (clear_expired(name) if expired else _discard(name))]
     removed = [segment for segment in found if belongs(segment, cleared)]
@@ -134,7 +134,8 @@ def _may_sweep_saved(name: str) -> bool:
     with contextlib.suppress(FileNotFoundError), open(f"{FOLDER}/{control_of(name)}", "rb") as file:
         control = file.fileno()
         return (
-            header.read(control, "schedule") != 0
+            header.read(control, "layout_version") == LAYOUT_VERSION
+            and header.read(control, "schedule") != 0
             and header.read_seconds(control, "linger") <= header.LINGER_MAX_S
             and 0 < header.read_seconds(control, "ends") <= time.monotonic()
             and not is_locked(control, header.GUARDED)

@@ -18,7 +18,7 @@ from processes import eventually, node_pids, remove_segments, segments_of, stop
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER, control_of, read_state
+from dsm_native._base.stale_segments import FOLDER, clear_expired, control_of, read_state
 from dsm_native._lifetime import rules
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native.checkpoints import checkpoint, directory, latest, schedule
@@ -432,6 +432,13 @@ def test_cluster_of_another_layout_stays_unless_the_directory_has_its_data(backe
         assert segments_of(name)
         assert read_files(backed_up.path) == files
         child.kill()
+
+
+def test_sweep_spares_another_layout_that_appears_after_its_listing(backed_up, name):
+    backed_up.kill_after_order()
+    backed_up.change_layout()
+    assert not clear_expired(name)
+    assert read_state(name) == rules.UNSAVED
 
 
 def test_stop_of_another_layout_reports_unsaved_writes(backed_up, name, caplog):
