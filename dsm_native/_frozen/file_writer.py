@@ -20,7 +20,7 @@ from dsm_native._frozen.file_objects import join_object, split_object
 from dsm_native._frozen.streams import open_stream
 from dsm_native._frozen.unpickling import check_complete
 from dsm_native._native.frozen import frozen
-from dsm_native._native.values.script_names import frozen_names, published
+from dsm_native._native.values.script_names import frozen_names, pickled_names
 from dsm_native.exceptions import CorruptError, SystemCallError, ValueTypeError
 
 _IMAGE_OFFSET = 4096  # so that a block of the image needs only one page
@@ -116,7 +116,7 @@ class Contents:
 
     def _list_main_names(self) -> list[str]:
         """Return the definitions of the script that tasks need to read the containers."""
-        frozen_names.update(published)
+        frozen_names.update(pickled_names)
         return [] if self._needs_pickle is None else list(find_definitions(self._image))
 
     def list_globals(self) -> set[tuple[str, str]]:

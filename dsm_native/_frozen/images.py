@@ -22,7 +22,7 @@ from dsm_native._native.arrays.files import find_address
 from dsm_native._native.frozen import frozen
 from dsm_native._native.frozen.frozen import Image, View, locate_view, open_image, open_view
 from dsm_native._native.huge_pages import SharedMapping
-from dsm_native._native.values.script_names import frozen_names, published
+from dsm_native._native.values.script_names import frozen_names, pickled_names
 from dsm_native._native.values.view import PinnedBuffer, offset_of, private
 from dsm_native._typing import Any
 from dsm_native.arrays import shared_views
@@ -50,7 +50,7 @@ _inherited: WeakKeyDictionary[Any, dict[Any, _Inherited]] = WeakKeyDictionary() 
 
 def place(source: bytes | bytearray | mmap.mmap | memoryview, size: int) -> Image:
     """Return an image with the first bytes of a buffer. A mapping is emptied."""
-    frozen_names.update(published)
+    frozen_names.update(pickled_names)
     data = memoryview(source)[:size]
     if size <= PRIVATE_BYTES_MAX:
         return open_image(data.tobytes(), True)

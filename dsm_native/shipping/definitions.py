@@ -24,9 +24,15 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from dsm_native import attached
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
-from dsm_native._native.values.script_names import frozen_names, published
+from dsm_native._native.values.script_names import frozen_names, pickled_names, published
 from dsm_native.arrays.shared_views import refer
-from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
+from dsm_native.exceptions import (
+    ClosedError,
+    DSMError,
+    KeyNotFoundError,
+    UsageError,
+    VersionConflictError,
+)
 from dsm_native.regions.hidden import hidden_region, versioned
 from dsm_native.shipping import pickling, script
 from dsm_native.shipping.namespaces import globals_of
@@ -91,9 +97,16 @@ def publish(names: set[str]) -> None:
     current = {name: (process, getattr(main, name, None)) for name in names}
     if all(_is_same(published.get(name), entry) for name, entry in current.items()):
         return
-    with contextlib.suppress(DSMError):  # a full cluster will also reject the value
-        for cluster in attached.clusters():
+    pickled_names.update(names)
+    is_complete = True
+    for cluster in attached.clusters():
+        try:
             _share(_shared(cluster), names)
+        except ClosedError:  # another process has stopped it, so it needs no definition
+            pass
+        except DSMError:  # it may be full, but the value may be meant for another cluster
+            is_complete = False
+    if is_complete:
         published.update(current)
         if attached.opened != opened:  # another thread has opened a cluster meanwhile
             published.clear()

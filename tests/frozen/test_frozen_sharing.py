@@ -236,6 +236,27 @@ def test_a_cluster_that_opens_later_gets_the_classes_of_the_script(cluster):
     assert ended.stdout == "7\n", ended.stderr
 
 
+@pytest.mark.parametrize("event", ["stopped", "opened"])
+def test_another_cluster_does_not_hide_the_classes_of_the_script(cluster, event):
+    source = """if True:
+        import sys, dsm_native as dsm
+        class Row:
+            price = 7
+        def read_rows():
+            yield Row()
+            if sys.argv[2] == "opened":
+                dsm.open(sys.argv[1]).close()
+        if sys.argv[2] == "stopped":
+            with dsm.Cluster(nodes=1) as other:
+                stopped = dsm.open(other.name)
+        rows = dsm.FrozenList(read_rows())
+        with dsm.open(sys.argv[1]) as cluster:
+            print(cluster.submit(lambda rows: rows[0].price, rows).result())
+    """
+    ended = run(source, cluster.name, event)
+    assert ended.stdout == "7\n", ended.stderr
+
+
 def test_tasks_get_the_classes_of_a_container_from_an_earlier_run(cluster, tmp_path):
     source = """if True:
         import pathlib, pickle, sys, dsm_native as dsm
