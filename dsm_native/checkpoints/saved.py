@@ -30,7 +30,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count
 from dsm_native._native.replication.groups import FIRST_COPY
 from dsm_native._native.values.codec import without_stamp
-from dsm_native.checkpoints.chain import open_latest, open_numbered, reader_of
+from dsm_native.checkpoints.chain import numbers_of, open_latest, open_numbered, reader_of
 from dsm_native.checkpoints.directory import ChainFile, path_of
 from dsm_native.checkpoints.frames import (
     END,
@@ -46,6 +46,7 @@ from dsm_native.checkpoints.frames import (
 )
 from dsm_native.checkpoints.live_objects import LiveObjects
 from dsm_native.checkpoints.losses import read_lost_stripes
+from dsm_native.checkpoints.pending import find_pending
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, UsageError
 
 
@@ -126,6 +127,25 @@ class _File:
         return FrameReader(self.file.read, self.name, offset, self.number).next()
 
 
+def _open_files(
+    stack: ExitStack, path: str, number: int | None
+) -> list[tuple[IO[bytes], str, ChainFile | None]]:
+    """Open a checkpoint. The pending ones of a directory count as its newest."""
+
+    def open_in(source: str) -> list[tuple[IO[bytes], str, ChainFile | None]]:
+        if number is None:
+            return open_latest(stack, source)
+        return open_numbered(stack, source, number)
+
+    if (pending := find_pending(path)) and number not in numbers_of(path):
+        try:
+            return open_in(pending)
+        except (CorruptError, OSError, UsageError):
+            if find_pending(path):  # otherwise, a save to the directory has just removed it
+                raise
+    return open_in(path)
+
+
 class SavedCheckpoint:
     """A checkpoint opened for reading. Close it, or use it as a context manager.
 
@@ -141,11 +161,7 @@ class SavedCheckpoint:
 
     def __init__(self, path: AnyPath, number: int | None = None) -> None:
         with ExitStack() as stack:
-            source = path_of(path)
-            if number is None:
-                files = open_latest(stack, source)
-            else:
-                files = open_numbered(stack, source, number)
+            files = _open_files(stack, path_of(path), number)
             self._files = [_File(file, name, entry) for file, name, entry in files]
             oldest = self._files[-1]
             if oldest.header["before"]:

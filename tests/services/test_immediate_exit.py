@@ -104,7 +104,10 @@ def test_container_that_stops_during_a_backup_loses_nothing(run_container, unit,
     with dsm.restore(path, nodes=1) as copy:
         assert copy["orders"] == 4
     assert restart(name, tmp_path) == read_orders(path) == 4
-    assert (unit.log, [*tmp_path.glob(".*.pending"), *path.glob("set-aside")]) == ("", [])
+    assert [*tmp_path.glob(".*.pending"), *path.glob("set-aside")] == []
+    unit.await_end()
+    (line,) = unit.log.splitlines()
+    assert line.endswith(f"copy all of {tmp_path}")
 
 
 WAITING_SAVE = """
@@ -165,6 +168,14 @@ def test_pending_writes_that_a_start_omits_are_set_aside(stopped, name, tmp_path
     assert read_orders(tmp_path / "backup") == 2
 
 
+def test_saved_checkpoint_reads_the_pending_writes(stopped):
+    with dsm.SavedCheckpoint(stopped) as newest:
+        assert newest.find("default", "orders").value == 2
+    for age in 0, 1:
+        with dsm.SavedCheckpoint(stopped, newest.number - age) as saved:
+            assert saved.find("default", "orders").value == 2 - age
+
+
 def test_copy_of_the_parent_has_the_pending_writes(stopped, name, tmp_path_factory, caplog):
     copy = shutil.copytree(stopped.parent, tmp_path_factory.mktemp("copy") / "data", symlinks=True)
     assert (restart(name, copy), caplog.text) == (2, "")
@@ -214,7 +225,7 @@ def test_last_client_waits_for_a_backup(start, unit, name, tmp_path, cause):
         job.terminate()
         unit.expect("interrupted\nwaiting")
     assert job.wait(TIMEOUT_S) == 7
-    assert read_orders(tmp_path / name) == 1
+    assert (read_orders(tmp_path / name), [*tmp_path.glob(".*.pending")]) == (1, [])
 
 
 def test_exit_that_cannot_save_in_a_container_warns(start, unit):
