@@ -4,7 +4,8 @@ The checkpoint has the ledger as of one instant, which is what killing all proce
 Its references to those processes and to the monotonic clock are replaced after the restore.
 
 After an upgrade in place, a process of an earlier release may import this module to save. Newer
-names are therefore imported only in the functions that need them.
+names are therefore imported only in the functions that need them. That also holds for the modules
+that this one imports, because such a process may never have used tasks.
 """
 
 from __future__ import annotations
