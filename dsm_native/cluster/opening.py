@@ -97,6 +97,14 @@ class OpenedCluster(Cluster):
         self._region = region
 
     @property
+    def name(self) -> str:
+        """The name by which other processes attach."""
+        try:
+            return self._handle.name
+        except DSMError:  # its successor refuses this process, but calls on other clusters list it
+            return self._attachment.name
+
+    @property
     def closed(self) -> bool:
         """Whether `close` has been called as often as `open` in this process."""
         return self._open_count == 0

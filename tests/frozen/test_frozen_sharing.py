@@ -236,7 +236,7 @@ def test_a_cluster_that_opens_later_gets_the_classes_of_the_script(cluster):
     assert ended.stdout == "7\n", ended.stderr
 
 
-@pytest.mark.parametrize("event", ["stopped", "opened"])
+@pytest.mark.parametrize("event", ["stopped", "refused", "opened"])
 def test_another_cluster_does_not_hide_the_classes_of_the_script(cluster, event):
     source = """if True:
         import sys, dsm_native as dsm
@@ -246,9 +246,13 @@ def test_another_cluster_does_not_hide_the_classes_of_the_script(cluster, event)
             yield Row()
             if sys.argv[2] == "opened":
                 dsm.open(sys.argv[1]).close()
-        if sys.argv[2] == "stopped":
+        def refuse():
+            raise dsm.LimitError("the new cluster of that name has no free slot")
+        if sys.argv[2] != "opened":
             with dsm.Cluster(nodes=1) as other:
                 stopped = dsm.open(other.name)
+        if sys.argv[2] == "refused":
+            stopped._reattach = refuse
         rows = dsm.FrozenList(read_rows())
         with dsm.open(sys.argv[1]) as cluster:
             print(cluster.submit(lambda rows: rows[0].price, rows).result())
