@@ -15,6 +15,7 @@ from dsm_native._native.cluster.check import lost_stripes
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_filled
 from dsm_native.checkpoints.chain import numbers_of
+from dsm_native.checkpoints.pending import find_pending
 from dsm_native.checkpoints.saved import SavedCheckpoint
 from dsm_native.exceptions import DSMError
 
@@ -94,7 +95,8 @@ def fill_lost(handle: Handle, source: str, node: int = -1) -> FillReport:
     attempt = _FillAttempt(handle, node)
     stripes = len(attempt.pending)
     if stripes:
-        for number in numbers_of(source) or [0]:  # [0] makes an empty directory raise
+        numbers = {*numbers_of(find_pending(source) or source), *numbers_of(source)}
+        for number in sorted(numbers, reverse=True) or [0]:  # [0] makes an empty directory raise
             if attempt.pending:
                 attempt.fill_from(source, number)
     unfilled = set(lost_stripes(handle))

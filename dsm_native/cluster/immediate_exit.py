@@ -26,7 +26,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints import timer
 from dsm_native.checkpoints.directory import has_writer, is_locked_by_backup
 from dsm_native.checkpoints.final import retry_if_interrupted
-from dsm_native.checkpoints.pending import find_pending, name_pending, save_pending
+from dsm_native.checkpoints.pending import claim_warning, name_pending, save_pending
 from dsm_native.checkpoints.schedule import restores_from
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.visits import list_savers
@@ -145,9 +145,8 @@ def _save_beside(handle: Handle, paths: list[str], is_last: bool) -> bool:
         with contextlib.suppress(DSMError, OSError):  # the caller tries the directory itself
             if saves_everything(handle):  # otherwise, the log is in the directory
                 seal_log(handle)
-            is_first = not find_pending(path)
             results.append(save_pending(handle, path, timer.FINAL_TIMEOUT_S))
-            if is_first and is_last and not _is_init() and find_pending(path):
+            if is_last and not _is_init() and claim_warning(path):
                 warn(
                     "the last client of cluster %r called os._exit during a backup, so its writes "
                     "are in %s until the next save; to move the data before then, copy all of %s",

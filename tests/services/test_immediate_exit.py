@@ -9,6 +9,7 @@ import shutil
 
 import pytest
 from processes import TIMEOUT_S, remove_segments
+from segments import Segment
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
@@ -174,6 +175,27 @@ def test_saved_checkpoint_reads_the_pending_writes(stopped):
     for age in 0, 1:
         with dsm.SavedCheckpoint(stopped, newest.number - age) as saved:
             assert saved.find("default", "orders").value == 2 - age
+
+
+def test_lost_value_is_refilled_from_the_pending_writes(run_container, name, tmp_path):
+    run_container("cluster['state'] = b'ordered' * 20")
+    with backing_up(path := tmp_path / name):
+        run_container("cluster['state'] = b'shipped' * 20")
+    with dsm.restore(path, nodes=1, scrub_bytes_per_s=0) as copy:
+        assert Segment(copy.name, 0).flip_all(b"shipped" * 20)
+        copy.check(repair=True)
+        assert copy.recover_from(path).objects == 1
+        assert copy["state"] == b"shipped" * 20
+
+
+def test_last_client_reports_what_another_left_pending(run_container, unit, name, tmp_path):
+    with backing_up(tmp_path / name):
+        run_container(
+            "immediate_exit.STALL_S = 3600; immediate_exit._may_be_last = lambda _: False"
+        )
+        run_container("")
+    unit.await_end()
+    assert unit.log.count(f"copy all of {tmp_path}") == 1
 
 
 def test_copy_of_the_parent_has_the_pending_writes(stopped, name, tmp_path_factory, caplog):
