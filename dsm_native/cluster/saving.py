@@ -98,9 +98,19 @@ class Saving(Residents):
         try:
             schedule.save_if_scheduled(handle, path, final=final)
         except CorruptError:
+            if cast("Any", self).recovery == "none":
+                raise
+            from dsm_native._native.cluster.check import lost_stripes
+
             # A node may be at any step of the same repair, so no flag shows whether one is needed.
             cast("Any", self)._check_objects(repair=True)
             schedule.save_if_scheduled(handle, path, final=final)
+            if lost_stripes(handle):
+                warn(
+                    "cluster %r was saved without corrupt objects that have no intact replica; "
+                    "Cluster.lost lists them, and Cluster.recover_from refills them from a backup",
+                    handle.name,
+                )
 
     def _is_private(self, path: str) -> bool:
         """Return whether the cluster's schedule has another directory than this process's timer."""
