@@ -139,22 +139,27 @@ def _save_beside(handle: Handle, paths: list[str], is_last: bool) -> bool:
     """Return whether the writes are now in a pending checkpoint, which the next start uses."""
     if len(paths) > 1 or not restores_from(handle, path := paths[0]):
         return False
-    pending, results = name_pending(path), []
+    results = []
 
     def save() -> None:
         with contextlib.suppress(DSMError, OSError):  # the caller tries the directory itself
             if saves_everything(handle):  # otherwise, the log is in the directory
                 seal_log(handle)
             results.append(save_pending(handle, path, timer.FINAL_TIMEOUT_S))
-            if is_last and not _is_init() and claim_warning(path):
-                warn(
-                    "the last client of cluster %r called os._exit during a backup, so its writes "
-                    "are in %s until the next save; to move the data before then, copy all of %s",
-                    handle.name, pending, os.path.dirname(pending),
-                )  # fmt: skip
 
-    _Save(handle, [pending], save).wait(is_last)
+    _Save(handle, [name_pending(path)], save).wait(is_last)
     return any(results)
+
+
+def _report_pending(handle: Handle, path: str) -> None:
+    with contextlib.suppress(DSMError, OSError):
+        if claim_warning(path):
+            pending = name_pending(path)
+            warn(
+                "the last client of cluster %r called os._exit during a backup, so its writes are "
+                "in %s until the next save; to move the data before then, copy all of %s",
+                handle.name, pending, os.path.dirname(pending),
+            )  # fmt: skip
 
 
 def _try_to_save(handle: Handle, paths: list[str], save: Callable[[], None], is_last: bool) -> bool:
@@ -169,10 +174,14 @@ def _try_to_save(handle: Handle, paths: list[str], save: Callable[[], None], is_
             return regular.is_done
     is_pending = _save_beside(handle, paths, is_last)
     if is_pending and not _is_init():
+        if is_last:
+            _report_pending(handle, paths[0])
         return True
     # If the program's own lock is still held, its other holder may be waiting for this exit.
     if not (locked := list_locked()) or (is_last and set(own).isdisjoint(locked)):
         regular.wait(is_last)
+    if is_pending:
+        _report_pending(handle, paths[0])
     return is_pending or regular.is_done
 
 

@@ -198,6 +198,20 @@ def test_last_client_reports_what_another_left_pending(run_container, unit, name
     assert unit.log.count(f"copy all of {tmp_path}") == 1
 
 
+IMPATIENT_INIT = """
+immediate_exit._is_init = lambda: True
+wait = immediate_exit._Save.wait
+immediate_exit._Save.wait = lambda it, last: it._paths == [f"{folder}/{name}"] or wait(it, last)
+"""
+
+
+def test_init_whose_wait_expires_reports_pending_writes(run_container, unit, name, tmp_path):
+    with backing_up(tmp_path / name):
+        run_container(IMPATIENT_INIT)
+    unit.await_end()
+    assert unit.log.count(f"copy all of {tmp_path}") == 1
+
+
 def test_copy_of_the_parent_has_the_pending_writes(stopped, name, tmp_path_factory, caplog):
     copy = shutil.copytree(stopped.parent, tmp_path_factory.mktemp("copy") / "data", symlinks=True)
     assert (restart(name, copy), caplog.text) == (2, "")
