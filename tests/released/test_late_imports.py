@@ -32,9 +32,12 @@ def list_missing_names(path, released):
 
 @pytest.mark.parametrize("module", ["residents.restoring", "shipping.definitions"])
 def test_writes_and_saves_import_no_newer_native_name(module, name, tmp_path):
+    try:
+        released = set(history.list_files(RELEASE, "dsm_native/_native"))
+    except (RuntimeError, FileNotFoundError) as error:  # `make test` needs no git history
+        pytest.skip(str(error))
     ended = run(LIST_LATE_MODULES, name, str(tmp_path), f"dsm_native.{module}")
     assert f"dsm_native.{module}" in ended.stdout.split(), ended.stderr
-    released = set(history.list_files(RELEASE, "dsm_native/_native"))
     for late in ended.stdout.split():
         if (path := ROOT / f"{late.replace('.', '/')}.py").exists():
             assert not list(list_missing_names(path, released)), late
