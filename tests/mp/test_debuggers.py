@@ -14,7 +14,7 @@ def scale(number):
     return factor * number
 """
 EVERY_POOL = """
-import multiprocessing, sys
+import functools, multiprocessing, sys
 import dsm_native as dsm, dsm_native.mp as mp
 import helper
 
@@ -28,7 +28,10 @@ if __name__ == "__main__":
     multiprocessing.set_start_method(sys.argv[1])
     # The standard pool cannot find the script's functions unless the tool makes it `__main__`.
     function = run if vars(sys.modules["__main__"]) is globals() else helper.scale
-    for create in (multiprocessing.Pool, mp.Pool, mp.ProcessPoolExecutor, dsm.Pool):
+    if sys.argv[1] != "fork" and __spec__ and __spec__.name == "__main__":
+        function = helper.scale  # under the cProfile of 3.14, its workers do not run the script
+    own = functools.partial(dsm.Pool, start_method=sys.argv[1])  # it ignores the default method
+    for create in (multiprocessing.Pool, mp.Pool, mp.ProcessPoolExecutor, own):
         with create(1) as pool:
             print("result", *pool.map(function, [3]))
 """
