@@ -270,7 +270,7 @@ print(asked.result(20), cluster.submit(work, 0).result(20))
         with subprocess.Popen([sys.executable, "-c", second], **pipes) as process:
             assert process.stdout.readline() == "sent\n"
             gate.close()
-            assert process.communicate(timeout=60)[0] == "the second one's the second one's\n"
+            assert process.stdout.read() == "the second one's the second one's\n"
 
 
 def test_a_child_submits_though_a_thread_of_its_parent_was_just_beginning_to(shared):
