@@ -7,7 +7,8 @@ error or a killed node affects one chunk. The type of an entry or an outcome giv
     bytes                       a small pickle. That of an entry refers to the map's class table.
     Packed                      any other entry. It reaches the node as a tuple with the value.
     tuple                       an outcome's class table and small pickle
-    list                        one outcome of messages.py, which may be a failure
+    list                        one outcome of messages.py, which may be a failure. For a node,
+                                the submitter's pickled etcd revisions and an entry.
     dict                        the outcomes of the calls of a `TIMED` chunk, under "calls"
 """
 
@@ -22,7 +23,7 @@ from typing import Any, NamedTuple
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
 from dsm_native._native.values.record_codec import dump_indexed, loads
-from dsm_native.etcd.application import observed_revisions, opened_applications
+from dsm_native.etcd.application import observe_revisions, observed_revisions, opened_applications
 from dsm_native.scale.messages import ATOMS, decode_outcome, encode_failure, encode_result
 from dsm_native.shipping.pickling import pickled
 from dsm_native.tasks.item_types import check_for
@@ -62,11 +63,16 @@ def run_entries(function: Any, form: Form, classes: Any, _state: object, run: An
         function = partial(_call_star, function)
     if form.layout == LISTED:
         function = partial(_call_each, function)
-    dump, has_failed = _create_encoder(), False
+    dump, has_failed, observed = _create_encoder(), False, b""
 
     def run_entry(entry: Any) -> Any:
-        nonlocal has_failed
+        nonlocal has_failed, observed
         try:
+            if type(entry) is list:
+                required, entry = entry
+                if required != observed:
+                    observe_revisions(pickle.loads(required))
+                    observed = required
             if type(entry) is bytes:
                 entry = load_group(classes, entry)
             elif type(entry) is tuple:

@@ -98,8 +98,9 @@ def _run_map(
     """Return when no further entry will start."""
     if Packed in set(map(type, entries)):  # a node's own unpickling uses the initializer's globals
         entries = [(Deferred(decode, it.encoded),) if type(it) is Packed else it for it in entries]
-    if chunk.revisions:
-        entries = [Deferred(_load_after, chunk.revisions, entry) for entry in entries]
+    if chunk.revisions:  # as plain data, so that the entries still travel in groups
+        revisions = pickle.dumps(chunk.revisions)
+        entries = [[revisions, entry] for entry in entries]
     is_sliced = not chunk.function.is_fresh
     results = MapResults(submitter, submitter.width, wrapped=True, sliced=is_sliced)
     results.finishes_retries = True  # a returned entry would get all its retries again

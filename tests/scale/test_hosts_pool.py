@@ -158,6 +158,21 @@ def test_map_sends_a_large_constant_once_per_chunk(pool):
         assert len(set(map(id, results))) <= 8
 
 
+def test_each_call_sees_the_etcd_revision_of_its_submitter(pool, monkeypatch):
+    seen = {}
+    monkeypatch.setattr("dsm_native.scale.executor.observed_revisions", lambda: [*seen.items()])
+
+    def read(item):
+        from dsm_native.etcd.application import _received_revisions
+
+        return item, _received_revisions["unopened"]
+
+    items = [*range(500), "text", [1, 2], (3,), bytes(99_000)]
+    for revision in 5, 6:
+        seen["unopened"] = revision
+        assert list(pool.imap(read, items)) == [(item, revision) for item in items]
+
+
 def test_first_batches_have_a_chunk_for_each_node():
     capacity = Capacity(SimpleNamespace(slots=lambda: 4, hosts=lambda: "ab"), nodes=6)
     capacity.refresh()
