@@ -221,7 +221,10 @@ class TaskPayloads(Payloads):
         if type(record := buffers[0]) is Record:  # it cannot change, so its key identifies it
             [key] = self.keys_of(codec, payload)
             entry = living(self._known, key)
-            held = [entry or self._add([record.map()], len(record), _STORE, self._known, key)]
+            if entry is None or entry.source is None:  # another thread may still be storing it
+                entry = self._add([record.map()], len(record), _STORE, self._known, key)
+                entry.source = key
+            held = [entry]
         else:
             _, held = self.store_buffers(buffers)
         return store_deferred(without_keys(codec, payload), codec, held), codec, held

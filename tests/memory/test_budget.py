@@ -280,6 +280,28 @@ print(len(diverted_results), sum(cluster.submit(len, one).result() for one in fu
     assert crowded.run(TASKS + source) == ("40 40", [])
 
 
+def test_task_does_not_use_an_input_that_another_thread_is_still_storing(crowded):
+    source = """
+import threading
+wait([result := cluster.submit(create, 0)])
+payloads, storing, resumed = scheduler.payloads, threading.Event(), threading.Event()
+def store_later(*arguments):
+    del payloads.store
+    storing.set()
+    resumed.wait()
+    return payloads.store(*arguments)
+payloads.store = store_later
+(thread := threading.Thread(target=cluster.submit, args=[len, result], daemon=True)).start()
+storing.wait()
+try:
+    print(cluster.submit(is_intact, result, 0).result())
+finally:
+    resumed.set()
+thread.join()
+"""
+    assert crowded.run(TASKS + source)[0] == "True"
+
+
 def test_diverted_data_passes_through_maps_and_dependent_tasks(crowded):
     source = """
 kinds = range(4)
