@@ -131,9 +131,11 @@ test-campaigns: build $(VENV)/bench
 test-guest: build
 	GUEST_PYTHON="$(if $(filter /%,$(BIN)),,$(CURDIR)/)$(BIN)/python" $(MAKE) -k -C tests/guest
 
+SUPPORTED := 3.11 3.12 3.13 3.14 3.14t 3.15
 ## Packages: test-pythons: Build and test a wheel for every supported Python
 test-pythons:
-	$(MAKE) -j1 wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14 3.14t 3.15"
+	$(MAKE) wheel PYTHONS="$(SUPPORTED)"
+	$(MAKE) -k -j2 -O test-wheel PYTHONS="$(SUPPORTED)"
 
 PYTHONS ?= 3.11
 ## Packages: wheel: Build a wheel from the source distribution for each of PYTHONS
