@@ -7,6 +7,7 @@ also deletes a message.
 import ctypes
 import os
 import statistics
+from pathlib import Path
 
 from benches.harness.rounds import WARM_UP_ROUNDS, Findings, one_round, ratio
 from benches.harness.targets import Target
@@ -30,15 +31,17 @@ def through_iceoryx(publisher, subscriber) -> None:
         receive().payload().contents.value  # noqa: B018 - reading it is part of the work
 
 
-def broadcast(cluster, rounds: int) -> Findings:
-    """The row of channels."""
+def broadcast(cluster, rounds: int, prefix: str) -> Findings:
+    """The row of channels. The names of iceoryx2's files start with `prefix`."""
     try:
         import iceoryx2
     except ImportError:
         return Findings(unmeasured={ROW: "iceoryx2 is not installed"})
     iceoryx2.set_log_level(iceoryx2.LogLevel.Error)
-    node = iceoryx2.NodeBuilder.new().create(iceoryx2.ServiceType.Ipc)
-    builder = node.service_builder(iceoryx2.ServiceName.new(f"dsm-bench-{os.getpid()}"))
+    config = iceoryx2.config.default()
+    config.global_cfg.prefix = iceoryx2.FileName.new(prefix)
+    node = iceoryx2.NodeBuilder.new().config(config).create(iceoryx2.ServiceType.Ipc)
+    builder = node.service_builder(iceoryx2.ServiceName.new("bench"))
     service = builder.publish_subscribe(ctypes.c_int64).open_or_create()
     ports = service.publisher_builder().create(), service.subscriber_builder().create()
     channel = cluster.channel("bench")
@@ -59,5 +62,10 @@ TARGETS = (
 
 
 def measure(quick: bool) -> Findings:
-    with open_peer(OURS) as ours:
-        return broadcast(ours.cluster, rounds=3 if quick else 15)
+    prefix = f"iox2_bench_{os.getpid()}_"
+    try:
+        with open_peer(OURS) as ours:
+            return broadcast(ours.cluster, 3 if quick else 15, prefix)
+    finally:
+        for path in Path("/dev/shm").glob(f"{prefix}*"):  # iceoryx2 leaves a management segment
+            path.unlink()
