@@ -82,7 +82,7 @@ def format_headlines(result: dict, _: dict) -> str:
     lines = [
         (
             "`mp.Pool` on tasks that do almost no work",
-            f"{show('mp_grid_mean')} the standard pool's time (worst: {show('mp_grid_worst')})",
+            f"{show('mp_grid_mean')} the standard pool's time; at worst: {show('mp_grid_worst')}",
         ),
         ("`get` / `put` of 64 bytes with two replicas, median", medians),
         ("Opening a 480 MB data frame with `view`", show("frame_view")),
