@@ -35,7 +35,7 @@ COUNT_DEAD_NODES = ("7b70fde:examples/bank.py", "7b70fde:examples/heat.py")
 # This one kills a worker, and its release logs the retry.
 LOGGED = {
     f"{release}:examples/one_copy.py": r"dsm_native\.mp: worker \d+ died .*SIGKILL.*\n"
-    for release in ("9cbdc7d1", "0179574e")
+    for release in ("9cbdc7d1", "0179574e", "6dc543e7")
 }
 # Some pages exit without waiting for a task. The task ends as it always did, and that is logged.
 UNFINISHED_TASKS = re.compile(r"^cluster .*: \d+ unfinished tasks end with their .*\n", re.M)
