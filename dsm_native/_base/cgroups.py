@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
 MEMBERSHIP = "/proc/self/cgroup"
 MOUNT = "/sys/fs/cgroup"
+
+
+def processors() -> int:
+    """Return the number of CPUs that this process may use under its affinity and cgroup quota."""
+    allowed = len(os.sched_getaffinity(0))
+    return min(allowed, cpu_quota() or allowed)
 
 
 def cpu_quota() -> int | None:

@@ -11,7 +11,8 @@ import re
 import sys
 import threading
 
-from dsm_native._base import cgroups, stale_segments
+from dsm_native._base import stale_segments
+from dsm_native._base.cgroups import processors as processors
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.parsing import (
@@ -31,17 +32,10 @@ STRIPES = 1024
 SCRUB_BYTES_PER_S = 16 << 20  # per node
 NODES_MAX = 63
 WORKERS_MAX = 256  # of a pool; those beyond NODES_MAX store no data
-THREADS_MAX = 4096  # of a numeric library in one node
 OWN_REGIONS = "\0"  # the prefix of hidden regions
 SAVED_REGIONS = OWN_REGIONS + "+"  # the prefix of the hidden regions that checkpoints include
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
 LOCK_TIMEOUT_MAX_S = 1e6  # eleven days, which fit the core's 32-bit milliseconds
-
-
-def processors() -> int:
-    """Return the number of CPUs that this process may use under its affinity and cgroup quota."""
-    allowed = len(os.sched_getaffinity(0))
-    return min(allowed, cgroups.cpu_quota() or allowed)
 
 
 def check_count(name: str, value: Any, low: int, high: int) -> int:

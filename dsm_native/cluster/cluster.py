@@ -23,7 +23,6 @@ from dsm_native._base.startup import exit_handlers
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
     STRIPES,
-    THREADS_MAX,
     check_count,
     check_lock_timeout,
     check_name,
@@ -56,6 +55,7 @@ from dsm_native.nodes.lifetimes import (
     THREADS_PER_NODE,
     revive,
 )
+from dsm_native.nodes.thread_limits import THREADS_MAX
 from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:

@@ -17,7 +17,6 @@ from dsm_native._base.per_process import declare_lock
 from dsm_native._base.stale_segments import clear_expired
 from dsm_native._base.validation import (
     START_TIMEOUT_S,
-    THREADS_MAX,
     check_count,
     check_flag,
     check_lock_timeout,
@@ -41,6 +40,7 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, request_nodes, revive
+from dsm_native.nodes.thread_limits import THREADS_MAX
 from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:

@@ -49,12 +49,19 @@ class Context(standard.BaseContext):
         retries: Count = 1,
         task_timeout: Duration | None = None,
         memory_limit: Size | None = None,
+        threads_per_worker: Count | None = None,
     ) -> pool.Pool:
         """Create a `dsm_native.mp.pool.Pool`, which describes the arguments."""
         from dsm_native.mp.pool import Pool
 
         args = processes, initializer, initargs, maxtasksperchild, self.get_context()
-        return Pool(*args, retries=retries, task_timeout=task_timeout, memory_limit=memory_limit)
+        return Pool(
+            *args,
+            retries=retries,
+            task_timeout=task_timeout,
+            memory_limit=memory_limit,
+            threads_per_worker=threads_per_worker,
+        )
 
     def ProcessPoolExecutor(
         self, max_workers: int | None = None, mp_context: Any = None, *args: Any, **kwargs: Any

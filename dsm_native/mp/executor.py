@@ -34,7 +34,7 @@ from dsm_native.mp.errors import PoolErrors, add_note
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import check_buffersize
 from dsm_native.mp.supervisor import Place, Supervisor
-from dsm_native.mp.worker import Program
+from dsm_native.mp.worker import Program, check_threads, count_default_workers
 
 if TYPE_CHECKING:
     from typing import TypeVar
@@ -278,6 +278,8 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         task_timeout: Seconds that one call of the function may take. Its worker is then killed,
             and the last attempt fails with `TaskTimeoutError`.
         memory_limit: Bytes that calls may allocate in one worker before they get `MemoryError`.
+        threads_per_worker: The threads of BLAS, OpenMP, PyTorch and similar libraries in each
+            worker. The default number of workers is then the usable CPUs divided by this.
         replace_workers: If False, any death of a worker breaks the executor, as in the standard
             library. Nothing is then retried.
 
@@ -299,12 +301,14 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         retries: Count = 1,
         task_timeout: Duration | None = None,
         memory_limit: Size | None = None,
+        threads_per_worker: Count | None = None,
         replace_workers: bool = True,
     ) -> None:
         if replace_workers not in (True, False):
             raise TypeError(f"replace_workers must be True or False, not {replace_workers!r}")
+        threads = check_threads(threads_per_worker)
         if max_workers is None:
-            max_workers = getattr(os, "process_cpu_count", os.cpu_count)() or 1
+            max_workers = count_default_workers(threads)
         if max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         context: Any = mp_context
@@ -327,7 +331,9 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         self._max_workers = count = operator.index(max_workers)
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
         self._errors = _ExecutorErrors()
-        program = Program(self._errors, initializer, initargs, max_tasks_per_child, **limits)
+        program = Program(
+            self._errors, initializer, initargs, max_tasks_per_child, threads, **limits
+        )
         # A future that is sent cannot be canceled, so no more are sent than by the standard class.
         self._supervisor = _ExecutorSupervisor(context.Process, program, count, 2 * count + 1)
         self._supervisor.replaces_workers = replace_workers

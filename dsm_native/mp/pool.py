@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import operator
-import os
 from collections.abc import Callable, Iterable
 from functools import partial
 from multiprocessing import pool as standard
@@ -28,7 +27,7 @@ from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import BoundedIterator, check_buffersize
 from dsm_native.mp.supervisor import Supervisor
-from dsm_native.mp.worker import Program
+from dsm_native.mp.worker import Program, check_threads, count_default_workers
 
 if TYPE_CHECKING:
     from multiprocessing.pool import ApplyResult as ApplyResult
@@ -99,6 +98,8 @@ class Pool(standard.Pool, Diagnosis):
         task_timeout: Seconds that one call of the function may take. Its worker is then killed,
             and the last attempt fails with `TaskTimeoutError`.
         memory_limit: Bytes that calls may allocate in one worker before they get `MemoryError`.
+        threads_per_worker: The threads of BLAS, OpenMP, PyTorch and similar libraries in each
+            worker. The default number of workers is then the usable CPUs divided by this.
 
     Raises:
         ValueError: If a count or limit is out of range.
@@ -116,12 +117,14 @@ class Pool(standard.Pool, Diagnosis):
         retries: Count = 1,
         task_timeout: Duration | None = None,
         memory_limit: Size | None = None,
+        threads_per_worker: Count | None = None,
     ) -> None:
         self._pool: list[Any] = []
         self._state: str = standard.INIT
         self._ctx = context or multiprocessing.get_context()
+        threads = check_threads(threads_per_worker)
         if processes is None:
-            processes = getattr(os, "process_cpu_count", os.cpu_count)() or 1
+            processes = count_default_workers(threads)
         if processes < 1:
             raise ValueError("Number of processes must be at least 1")
         if maxtasksperchild is not None and not (
@@ -134,7 +137,7 @@ class Pool(standard.Pool, Diagnosis):
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
         self._supervisor = supervisor = Supervisor(
             partial(_create_worker, self.Process, self._ctx),
-            Program(PoolErrors(), initializer, initargs, maxtasksperchild, **limits),
+            Program(PoolErrors(), initializer, initargs, maxtasksperchild, threads, **limits),
             count,
             count + CALLS_AHEAD,
         )

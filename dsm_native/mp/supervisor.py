@@ -134,7 +134,10 @@ class Supervisor:
             place.sleep_clock = SleepClock()
             place.gauge.record_start()
             with resetting_forked_buffers() if is_background else nullcontext():
-                process.start()
+                if self._program.threads is None:
+                    process.start()
+                else:
+                    self._program.threads.start_worker(process)
             place.pid, place.process = process.pid, process
             self.processes.append(process)
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable
 
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import WorkerEnd
 from dsm_native._native.tasks.spool import Spool
-from dsm_native._typing import Any
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.errors import PoolErrors
+
+if TYPE_CHECKING:
+    from dsm_native.mp.worker_threads import WorkerThreads
 
 
 class Program:
@@ -22,9 +26,10 @@ class Program:
         initializer: Callable[..., object] | None,
         initargs: Iterable[Any],
         max_calls: int | None,
+        threads: WorkerThreads | None,
         **limits: Any,
     ) -> None:
-        self.errors, self.max_calls = errors, max_calls
+        self.errors, self.max_calls, self.threads = errors, max_calls, threads
         self.initializer, self.initargs = initializer, initargs
         self.retries, self.task_timeout, self.memory_limit = _check_limits(**limits)
 
@@ -42,6 +47,8 @@ class Program:
 
     def _serve(self, end: WorkerEnd) -> None:
         end.watch_signals()
+        if self.threads is not None:
+            self.threads.apply()
         if self.initializer is not None:
             try:
                 self.initializer(*self.initargs)
@@ -72,6 +79,22 @@ class Program:
                 end.start_clock()  # pickling the result has its own time
 
         return call
+
+
+def check_threads(threads_per_worker: Any) -> WorkerThreads | None:
+    """Return the setting for that option, or None without it."""
+    if threads_per_worker is None:
+        return None
+    from dsm_native.mp.worker_threads import WorkerThreads
+
+    return WorkerThreads(threads_per_worker)
+
+
+def count_default_workers(threads: WorkerThreads | None) -> int:
+    """Return the size of a pool for which the program gives none."""
+    if threads is not None:
+        return threads.count_workers()
+    return getattr(os, "process_cpu_count", os.cpu_count)() or 1
 
 
 def _check_limits(
