@@ -1,4 +1,4 @@
-# Runs each script in scenarios/ in an emulated Debian guest with systemd and Docker: `make test-guest`.
+# Runs each script in scenarios/ in an emulated Debian guest: `make test-guest`.
 # The first run needs root, because it installs Debian packages and builds the image.
 
 GUEST_IMAGE ?= ../../build/guest

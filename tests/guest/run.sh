@@ -6,7 +6,7 @@
 # Each run gets a fresh disk. SCRIPT starts in a copy of its directory, and finds the project's
 # examples in /job/examples. If it calls `next-boot` or `power-cut`, it runs again after the next
 # boot, with $BOOT one higher. A power cut loses the guest's page cache, but no write that has
-# reached the virtual disk.
+# reached the virtual disk. SCRIPT can also call the functions of services.bash.
 #
 #   GUEST_PYTHON  The guest gets the dsm_native that this Python imports (.venv/bin/python).
 #   GUEST_IMAGE   The directory of build_image.sh (build/guest)
@@ -33,6 +33,7 @@ create_disks() {
   cp -aL "$(dirname "$1")/." "$job/scripts"
   cp -a "$here/../../examples" "$job"
   cp "$here/start.sh" "$job/start"
+  cp "$here/services.bash" "$job"
   printf '%q ' bash "$(basename "$1")" "${@:2}" >"$job/command"
   chmod -R a+rX "$job"
   mke2fs -q -t ext4 -O ^has_journal -d "$job" "$scratch/job.img" 2G >/dev/null

@@ -18,6 +18,7 @@ if [ "$BOOT" = 1 ]; then
   cp -a /job/scripts /scripts
   sync
 fi
+. /job/services.bash
 cd /scripts && bash /job/command
 printf '\n@exit %d\n' $?
 sleep inf
