@@ -18,6 +18,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import connection, reduction
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -362,6 +363,23 @@ def test_patch_of_the_standard_library_applies(patch, monkeypatch):
     ends = mp.Pipe()
     monkeypatch.setattr(*patch)
     assert transfer(1, *ends) == "patched"
+
+
+@pytest.mark.parametrize(
+    ("patched", "call"),
+    [
+        ("send", lambda end: end.send("stop")),
+        ("recv", lambda end: end.recv()),
+        ("_send_bytes", lambda end: end.send_bytes(b"stop")),
+        ("_recv_bytes", lambda end: end.recv_bytes(9)),
+    ],
+)
+def test_mock_gets_the_same_arguments_as_with_a_standard_end(patched, call):
+    with mock.patch.object(connection.Connection, patched) as method:
+        for create in mp.Pipe, connection.Pipe:
+            call(create()[0])
+    ours, standard = method.call_args_list
+    assert ours == standard
 
 
 def test_end_that_is_sent_through_a_pipe_owns_its_descriptor():

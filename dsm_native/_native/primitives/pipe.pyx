@@ -318,7 +318,7 @@ class Connection(Standard):
     def send(self, obj):
         """Send a picklable object."""
         if self._handle is None or not self._writable or is_patched() or is_customized():
-            return Standard.send(self, obj)
+            return super(Connection, self).send(obj)
         cdef list buffers = []
         stream = serialize(self, obj, buffers)
         if buffers:
@@ -330,7 +330,7 @@ class Connection(Standard):
     def recv(self):
         """Receive an object."""
         if self._handle is None or not self._readable or is_patched() or is_customized():
-            return Standard.recv(self)
+            return super(Connection, self).recv()
         cdef Py_ssize_t size = read_size(self)
         return loads(read_bytes(self, size)) if size < LARGE_BYTES else read_large_value(self, size)
 
@@ -338,14 +338,14 @@ class Connection(Standard):
     def _send_bytes(self, buf):
         view = memoryview(buf)
         if is_patched() or view.strides != (1,):
-            return Standard._send_bytes(self, buf)
+            return super(Connection, self)._send_bytes(buf)
         # As in the standard class, a short buffer is copied before the call may wait.
         write_frame(self, [view if len(view) > LARGE_BYTES else view.tobytes()], len(view), False)
 
     @cython.binding(True)
     def _recv_bytes(self, maxsize=None):
         if is_patched():
-            return Standard._recv_bytes(self, maxsize)
+            return super(Connection, self)._recv_bytes(maxsize)
         size = read_size(self)
         if maxsize is not None and size > maxsize:
             return None
