@@ -74,13 +74,14 @@ def retain_program(handle: Handle, digest: str) -> None:
         cached_region(handle, PROGRAMS).put(digest, pickle.dumps(tuple(program), 5))
 
 
-def _hash_arguments() -> int:
+def hash_arguments() -> int:
+    """Return a checksum of this process's arguments."""
     return zlib.crc32(ascii(getattr(sys, "argv", [])[1:]).encode())  # they may contain secrets
 
 
 def record_command(handle: Handle, digest: str) -> None:
     """Record this process's arguments for `is_own_command`."""
-    cached_region(handle, PROGRAMS).put(COMMAND + digest, _hash_arguments())
+    cached_region(handle, PROGRAMS).put(COMMAND + digest, hash_arguments())
 
 
 def is_own_script(handle: Handle, digest: str) -> bool:
@@ -91,7 +92,7 @@ def is_own_script(handle: Handle, digest: str) -> bool:
 
 def is_own_command(handle: Handle, digest: str) -> bool:
     """Return whether this process has the script file and arguments of a program's submitter."""
-    has_arguments = cached_region(handle, PROGRAMS).get(COMMAND + digest) == _hash_arguments()
+    has_arguments = cached_region(handle, PROGRAMS).get(COMMAND + digest) == hash_arguments()
     return has_arguments and bool(served().name) and is_own_script(handle, digest)
 
 

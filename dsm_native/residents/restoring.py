@@ -50,6 +50,7 @@ def resume_tasks(handle: Handle, excused: dict[str, int], shift: float) -> None:
     """
     from dsm_native.residents.programs import COMMAND, PROGRAMS
     from dsm_native.residents.resumption import hold_program
+    from dsm_native.residents.uptime import UPTIME, forget_uptimes
 
     waiting = set()
     if (ledger := find_ledger(handle)) is not None:
@@ -70,8 +71,10 @@ def resume_tasks(handle: Handle, excused: dict[str, int], shift: float) -> None:
         parts.release(holder)
     for name in {LAUNCHES, PROGRAMS} & handle.region_numbers().keys():
         for key in list(region := cached_region(handle, name)):
-            if key.removeprefix(COMMAND) not in programs:
+            if key.removeprefix(COMMAND) not in programs and not key.startswith(UPTIME):
                 del region[key]
+        if name == PROGRAMS:
+            forget_uptimes(handle, expired_only=True)
     for program in programs:
         hold_program(handle, program)
 

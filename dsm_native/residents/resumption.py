@@ -12,6 +12,7 @@ import contextlib
 import os
 
 from dsm_native._base.background import run_step
+from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
@@ -28,6 +29,7 @@ from dsm_native.residents import programs, registry
 from dsm_native.residents.keeper_records import revive_keepers
 from dsm_native.residents.ledger import find_ledger, open_ledger, program_of
 from dsm_native.residents.storage import discard, use_headroom
+from dsm_native.residents.uptime import Uptime, forget_uptimes
 
 OWN_DELAY_S = 5.0  # in the script that has submitted the tasks
 OTHER_DELAY_S = 60.0
@@ -35,6 +37,7 @@ POLL_S = 0.1
 _STEP = "resume the detached tasks of an earlier run"
 
 _opener: HandleSlot[tuple[int, bool]] = HandleSlot()  # its pid, and the result of `is_own_command`
+_delay: HandleSlot[_Delay] = HandleSlot()
 
 
 def hold_program(handle: Handle, digest: str) -> None:
@@ -65,6 +68,7 @@ def _release(handle: Handle, adopts: bool) -> None:
         if adopts:
             use_headroom(handle, programs.adopt_program, handle, digest)
         discard(marks, digest)
+    forget_uptimes(handle)
     revive_keepers(open_ledger(handle))
     if adopts and may_start(handle):
         request_nodes(handle)  # they replace a keeper that is killed
@@ -88,6 +92,30 @@ def schedule_resumption(handle: Handle) -> None:
         _start_timer(handle)
 
 
+class _Delay:
+    """The wait of one process, which includes that of the workers that it has replaced."""
+
+    def __init__(self, handle: Handle) -> None:
+        self.pid, self._opened_at, self._delay_s = os.getpid(), time.monotonic(), OTHER_DELAY_S
+        with contextlib.suppress(DSMError):
+            marks = cached_region(handle, HELD_PROGRAMS)
+            if any(programs.is_own_script(handle, one) for one in marks):
+                self._delay_s = OWN_DELAY_S
+        self._uptime = Uptime(handle)
+
+    def has_passed(self, is_leaving: bool = False) -> bool:
+        """A new process may not have set its variables yet, so an older one gets the first turn."""
+        age_s, uptime_s = time.monotonic() - self._opened_at, self._uptime.extend()
+        is_settled = is_leaving or age_s >= OWN_DELAY_S
+        if not is_settled and uptime_s >= 2 * self._delay_s + OWN_DELAY_S:
+            warn(
+                "the detached tasks of an earlier run are still waiting, because each process "
+                "ends within %g seconds without closing the cluster; submit a task to resume them",
+                OWN_DELAY_S, once=_STEP,
+            )  # fmt: skip
+        return age_s >= self._delay_s or (is_settled and uptime_s >= self._delay_s)
+
+
 def _start_timer(handle: Handle) -> None:
     with contextlib.suppress(RuntimeError):  # without a thread, only a use of tasks resumes them
         if has_held_tasks(handle):
@@ -95,20 +123,20 @@ def _start_timer(handle: Handle) -> None:
 
 
 def _resume_later(handle: Handle) -> None:
-    opened_at, delay_s = time.monotonic(), OTHER_DELAY_S
-    with contextlib.suppress(DSMError):
-        if any(programs.is_own_script(handle, one) for one in cached_region(handle, HELD_PROGRAMS)):
-            delay_s = OWN_DELAY_S
+    _delay.set(handle, delay := _Delay(handle))
     while has_held_tasks(handle):
-        if time.monotonic() >= opened_at + delay_s:
+        if delay.has_passed():
             resume_held_tasks(handle)
         time.sleep_thread(POLL_S)
 
 
 def resume_before_leaving(handle: Handle) -> None:
-    """In an opener that leaves before its delay has passed, strand no task. Never raises."""
+    """In an opener that leaves while tasks are held, strand none of them. Never raises."""
     pid, is_own = _opener.peek(handle) or (0, False)
-    if pid == os.getpid():
+    delay = _delay.peek(handle)
+    if delay and delay.pid == os.getpid() and delay.has_passed(is_leaving=True):
+        resume_held_tasks(handle)
+    elif pid == os.getpid():
         run_step(handle, _STEP, _release_if_stranded, handle, is_own)
 
 

@@ -164,6 +164,31 @@ def test_opener_without_tasks_strands_no_job(run_app, name, tmp_path, script, af
     assert read_result(tmp_path) == "new"
 
 
+def test_recycled_workers_share_one_delay(run_app, name, tmp_path):
+    def work(script, start, end, **variables):
+        clock = f"""
+from dsm_native.residents import uptime
+uptime.time = type("Clock", (), {{"time": lambda: 1e9 + now}})
+now = {start}
+"""
+        live = f"""
+assert has_held_tasks(cluster._handle)
+while not (delay := resumption._delay.peek(cluster._handle)):
+    time.sleep(0.01)
+for now in range({start}, {end}, 100):
+    assert not delay.has_passed()
+"""
+        run_app(script, live, clock, **variables)
+
+    main(["stop", name, "--no-checkpoint"])
+    work("worker.py", 0, 2000, DATABASE_URL="before a gap")
+    work("worker.py", 5000, 7000, DATABASE_URL="too early")
+    main(["stop", name])
+    work("migrate.py", 7000, 9000, DATABASE_URL="another command")
+    work("worker.py", 7000, 9000)
+    assert read_result(tmp_path) == "set after open"
+
+
 def test_adopted_program_keeps_its_own_paths_and_no_installation(name, tmp_path):
     (tmp_path / "dsm_native").mkdir()
     (tmp_path / "dsm_native" / "__init__.py").touch()
