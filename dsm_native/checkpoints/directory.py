@@ -28,6 +28,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from dsm_native._base.directory_lock import HOLDER, WRITER
 from dsm_native._base.per_process import HandleSlot, PerProcess
 from dsm_native._base.threads import sleep
 from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
@@ -66,7 +67,6 @@ GENERATIONS = 2
 LOCK_POLL_S = 0.005
 CHAIN_FILES = 16  # a full checkpoint follows this many files, or deltas of half its size
 MERGED_CHAIN_FILES = 8  # the next delta replaces the last ones of this many
-_WRITER = 1 << 34  # a lock on the directory itself, above those of occupancy.py
 MANIFEST_BYTES_MAX = 1 << 20
 MANIFEST = re.compile(r"(\d{8,})\.json")
 CHECKPOINT_FILE = re.compile(r"\d{8,}\.(?:full|delta|json|json\.new)")
@@ -192,16 +192,21 @@ def path_of(source: Any) -> str:
 def _trying_lock(path: str, descriptor: int) -> Iterator[bool]:
     """Yield whether the file `lock` was free. A second lock distinguishes writers from backups."""
     with contextlib.ExitStack() as releasing:  # explicitly: a forked child shares the descriptors
+        folder = None
         with contextlib.suppress(OSError):  # not every file system locks directories
             folder = os.open(path, os.O_DIRECTORY)
             releasing.callback(os.close, folder)
-            file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, _WRITER)
-            releasing.callback(file_lock, folder, F_OFD_SETLK, fcntl.F_UNLCK, _WRITER)
+            file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, WRITER)
+            releasing.callback(file_lock, folder, F_OFD_SETLK, fcntl.F_UNLCK, WRITER)
         releasing.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
         is_free = False
         with contextlib.suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             is_free = True
+        if is_free and folder is not None:
+            with contextlib.suppress(OSError):
+                file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, HOLDER)
+                releasing.callback(file_lock, folder, F_OFD_SETLK, fcntl.F_UNLCK, HOLDER)
         yield is_free
 
 
@@ -236,7 +241,7 @@ def has_writer(path: str) -> bool:
     with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
         folder = os.open(path, os.O_DIRECTORY)
         opened.callback(os.close, folder)
-        return is_locked(folder, _WRITER)
+        return is_locked(folder, WRITER)
     return os.path.isdir(path)
 
 

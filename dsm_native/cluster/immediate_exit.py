@@ -28,7 +28,6 @@ from dsm_native.checkpoints.directory import has_writer, is_locked_by_backup
 from dsm_native.checkpoints.final import retry_if_interrupted
 from dsm_native.checkpoints.pending import claim_warning, name_pending, save_pending
 from dsm_native.checkpoints.schedule import restores_from
-from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.visits import list_savers
 from dsm_native.exceptions import DSMError, LockTimeoutError, UsageError
 from dsm_native.sync.channel_numbers import seal_log
@@ -59,11 +58,21 @@ def _is_init() -> bool:
     return os.getpid() == 1
 
 
+def _is_descendant(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        while pid := proc.Stat(pid).parent:
+            if pid == os.getpid():
+                return True
+    return False
+
+
 def _may_be_last(handle: Handle) -> bool:
     """Return whether no process can be expected to save the cluster after this one's exit."""
-    descriptor = handle.descriptor
+    descriptor, savers = handle.descriptor, list_savers(handle)
+    if is_in_container():  # which may end with this process, and so kill its children
+        return _is_init() or all(_is_descendant(pid) for _, pid in savers)
     has_guard = is_locked(descriptor, GUARD, UNITS) and not header.has_owner(descriptor)
-    return _is_init() or not (list_savers(handle) or (has_guard and not is_in_container()))
+    return _is_init() or not (savers or has_guard)
 
 
 def _drop_own_lock(path: str) -> bool:
@@ -143,8 +152,7 @@ def _save_beside(handle: Handle, paths: list[str], is_last: bool) -> bool:
 
     def save() -> None:
         with contextlib.suppress(DSMError, OSError):  # the caller tries the directory itself
-            if saves_everything(handle):  # otherwise, the log is in the directory
-                seal_log(handle)
+            seal_log(handle, during_backup=True)
             results.append(save_pending(handle, path, timer.FINAL_TIMEOUT_S))
 
     _Save(handle, [name_pending(path)], save).wait(is_last)

@@ -55,9 +55,10 @@ def _identify_boot() -> int:
 class ChannelLog:
     """The log of one checkpoint directory. Its file is created with the first name."""
 
-    def __init__(self, directory: str, token: int) -> None:
+    def __init__(self, directory: str, token: int, path: str = "") -> None:
         self._directory, self.token = directory, token
-        self.path = name_beside(directory, "channels") if token & 1 else f"{directory}/channels"
+        usual = name_beside(directory, "channels") if token & 1 else f"{directory}/channels"
+        self.path = path or usual
         self._seal_tail = _RECORD.pack(0, token, 0)[8:]
         self._end = 0  # of this process's last record; a flushed name follows each seal before it
         self._recent: set[str] = set()  # readers may open an empty channel again and again
@@ -103,30 +104,38 @@ class ChannelLog:
         return _RECORD.pack(0, self.token, _identify_boot())[8:] in data
 
     def add(self, name: str) -> None:
-        """Record a name, or else make the log invalid. Channels must work on a full disk too."""
+        """Record a name, unless this process has just done so."""
         if name in self._recent:
             return
         if len(self._recent) >= _RECENT_MAX:
             self._recent.clear()
+        self.record(hash_name(name))
+        self._recent.add(name)
+
+    def record(self, number: int) -> None:
+        """Append a name's hash, or else invalidate the log. Channels must work on a full disk."""
         with contextlib.suppress(OSError):
             descriptor = os.open(self.path, _FLAGS | os.O_CREAT, 0o600)
             try:
-                if self._append(descriptor, name):
-                    self._recent.add(name)
+                if self._append(descriptor, number):
                     return
             finally:
                 os.close(descriptor)
+        self.invalidate()
+
+    def invalidate(self) -> None:
+        """Make every later start distrust the log."""
         with contextlib.suppress(OSError):
             if self._is_original():
                 status = os.stat(lock := os.path.join(self._directory, "lock"))
                 os.utime(lock, ns=(status.st_atime_ns, status.st_mtime_ns))  # only the change time
 
-    def _append(self, descriptor: int, name: str) -> bool:
+    def _append(self, descriptor: int, number: int) -> bool:
         if (self._end or self.read_size()) >= BYTES_MAX:
             return True  # no start trusts a full log
         if not (start := self._end):
             self._prepare(descriptor)
-        record = _RECORD.pack(hash_name(name), self.token, _identify_boot())
+        record = _RECORD.pack(number, self.token, _identify_boot())
         if os.write(descriptor, record) < len(record):
             return False
         end = os.lseek(descriptor, 0, os.SEEK_CUR)

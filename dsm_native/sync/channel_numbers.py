@@ -20,6 +20,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync.atomics import Counter
+from dsm_native.sync.channel_backlog import InnerLog
 from dsm_native.sync.channel_log import ChannelLog, compute_token, hash_name
 
 POSITION_MAX = (1 << 63) - 1  # with the offset
@@ -41,6 +42,10 @@ def _read_counter(handle: Handle, name: str) -> int:
         return 0
 
 
+def _open_log(handle: Handle, path: str, token: int) -> ChannelLog:
+    return ChannelLog(path, token) if token & 1 else InnerLog(handle, path, token)
+
+
 def continue_numbering(handle: Handle, saved_at: float) -> None:
     """Number the messages of a restored cluster above all that were sent before it."""
     seconds = max(time.time(), saved_at, _OFFSET_EPOCH_S + 1) - _OFFSET_EPOCH_S
@@ -52,7 +57,7 @@ def resume_log(handle: Handle, path: str, saved: object) -> None:
     match saved:
         case [int(token), int(size)] if 0 < token < 1 << 32:
             with contextlib.suppress(DSMError, OSError):  # all names then get the offset
-                if (names := ChannelLog(path, token).read_names(size)) is not None:
+                if (names := _open_log(handle, path, token).read_names(size)) is not None:
                     buckets: dict[int, bytearray] = defaultdict(bytearray)
                     for name in names:
                         buckets[name % _BUCKETS] += name.to_bytes(8)
@@ -73,7 +78,8 @@ def _read_numbering(handle: Handle) -> tuple[int, ChannelLog | None]:
     if (numbering := _numbering.peek(handle)) is None:
         path = header.read_directory(handle.descriptor)
         token = _read_counter(handle, _TOKEN) if path else 0
-        numbering = _read_counter(handle, _OFFSET), ChannelLog(path, token) if token else None
+        log = _open_log(handle, path, token) if token else None
+        numbering = _read_counter(handle, _OFFSET), log
         _numbering.set(handle, numbering)
     return numbering
 
@@ -90,9 +96,9 @@ def describe_log(handle: Handle) -> list[int]:
     return [log.token, log.read_size()] if (log := _find_log(handle)) else []
 
 
-def seal_log(handle: Handle) -> None:
+def seal_log(handle: Handle, during_backup: bool = False) -> None:
     """Make the names so far survive a power failure."""
-    if log := _find_log(handle):
+    if (log := _find_log(handle)) and not (during_backup and isinstance(log, InnerLog)):
         log.seal()
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import shutil
 import time
 from functools import partial
@@ -12,8 +14,9 @@ from processes import remove_segments
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native.checkpoints import directory
 from dsm_native.cli import main
-from dsm_native.sync import channel_log
+from dsm_native.sync import channel_backlog, channel_log, channel_numbers
 
 
 @pytest.fixture(params=["data_dir", "restore"])
@@ -146,3 +149,57 @@ def test_new_directory_forgets_the_names_of_the_removed_one(start, name, tmp_pat
     shutil.rmtree(tmp_path / name)
     list_new(start)
     assert list_new(start, "a") == ["a"]
+
+
+@contextlib.contextmanager
+def backing_up(path, mode=fcntl.LOCK_EX):
+    def list_entries():
+        return {
+            one: (one.stat().st_size, one.stat().st_ctime_ns) for one in [path, *path.iterdir()]
+        }
+
+    with open(path / "lock") as lock:
+        fcntl.flock(lock, mode)
+        before = list_entries()
+        yield
+        assert list_entries() == before
+
+
+@pytest.mark.parametrize("mode", [fcntl.LOCK_EX, fcntl.LOCK_SH])
+@pytest.mark.parametrize("has_parent", [True, False])
+def test_backup_sees_no_change_and_loses_no_name(
+    start, name, tmp_path, monkeypatch, caplog, mode, has_parent
+):
+    for module in channel_backlog, channel_numbers:
+        monkeypatch.setattr(module, "can_write_beside", lambda _: has_parent)
+    with start() as cluster:
+        for earlier, during in "ab", "cd":
+            cluster.channel(earlier).put("line")
+            with backing_up(tmp_path / name, mode):
+                assert cluster.channel(during).put("line") == 1
+    assert not [*tmp_path.glob(".*.backlog")]
+    assert caplog.text.count("cannot record its new channels") == (not has_parent)
+    reboot(monkeypatch)
+    assert list_new(start, *"abcde") == ["e"]
+
+
+def test_crash_during_a_backup_loses_no_name(start, name, tmp_path):
+    def serve(send):
+        cluster = start()
+        with backing_up(tmp_path / name):
+            send(cluster.channel("b").put("line"))
+            time.sleep(600)
+
+    list_new(start, "a")
+    with Child(serve) as child:
+        assert child.receive() == 1
+        remove_segments(name)
+        child.kill()
+    assert list_new(start, *"abc") == ["c"]
+    assert list_new(start, *"abcd") == ["d"]
+
+
+def test_checkpoint_does_not_count_as_a_backup(start, name, tmp_path):
+    with start() as cluster, directory.locked(tmp_path / name, time.monotonic() + 60):
+        cluster.channel("a").put("line")
+        assert next(tmp_path.rglob("*channels")).stat().st_size

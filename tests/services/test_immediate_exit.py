@@ -272,3 +272,26 @@ def test_exit_that_cannot_save_in_a_container_warns(start, unit):
 def test_exit_saves_despite_its_own_lock_of_the_directory(start, name, tmp_path):
     assert start(OWN_LOCKS["directory"], "container").wait(TIMEOUT_S) == 7
     assert read_orders(tmp_path / name) == 1
+
+
+CHILD_IN_A_BLOCK = """
+import subprocess
+CHILD = '''
+import sys, time, dsm_native as dsm
+cluster = dsm.open(sys.argv[1], data_dir=sys.argv[2], checkpoint_interval=3600)
+with cluster.array("grid", 4).writing():
+    print(flush=True)
+    input()
+time.sleep(3600)
+'''
+command = ["sh", "-c", '"$@"; exit', "sh", sys.executable, "-c", CHILD, name, folder]
+child = subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+child.stdout.readline()
+is_held = immediate_exit._is_array_held
+immediate_exit._is_array_held = lambda *given: is_held(*given) or not child.stdin.write(b"\\n")
+"""
+
+
+def test_exit_in_a_container_waits_for_the_block_of_a_descendant(run_container, name, tmp_path):
+    run_container(CHILD_IN_A_BLOCK)
+    assert restart(name, tmp_path) == 1
