@@ -13,6 +13,7 @@ from benches import RESULTS, ROOT
 from benches.harness import machine, plot, table
 from benches.harness.parts import find_parts, load_part, run_part
 from benches.harness.results import read_results, write_results
+from benches.peers import OURS
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -37,17 +38,18 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def report(path: Path) -> None:
-    """Print the table of a run, and draw its charts."""
+    """Print the table of a run, and draw the chart of the peers."""
     result = read_results(path)
     heading = f"{machine.one_line(result['machine'])}\n{machine.quietness(**result['noise'])}"
     if result["quick"]:
         heading = f"QUICK RUN, THE FIGURES MEAN NOTHING\n{heading}"
     latencies, absent = (result["raw"].get(name, {}) for name in ("latency_us", "absent_stores"))
     print(table.report(result["rows"], latencies, absent, heading))
-    if latencies and (
-        reason := plot.draw(result["rows"], latencies, heading, path.with_suffix(".png"))
-    ):
-        print(f"no chart: {reason}")
+    if OURS in latencies:
+        try:
+            plot.draw_peers(latencies, path.with_name("peers.png"))
+        except ImportError as error:
+            print(f"no chart: not installed ({error})")
 
 
 def main() -> int:

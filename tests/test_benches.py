@@ -137,7 +137,7 @@ def test_the_machine_is_named_and_the_plot_is_drawn(quick):
     text, result, folder = quick
     for part in ("cpu", "kernel", "python", "date"):
         assert result["machine"][part] in text
-    assert (folder / "latest.png").exists() != ("no chart: not installed" in text)
+    assert (folder / "peers.png").exists() != ("no chart: not installed" in text)
 
 
 @pytest.mark.parametrize(

@@ -142,15 +142,6 @@ def causal(
     return done, resting
 
 
-def first_values(operations: list[Operation]) -> dict:
-    """Return the first value that was put to each key."""
-    first: dict = {}
-    for item in operations:
-        if item.kind == "put":
-            first.setdefault(item.key, item.value)
-    return first
-
-
 def with_one_stale_read(operations: list[Operation]) -> list[Operation]:
     """Return a copy in which a late read returns a value that its own session has overwritten,
     which all levels but eventual consistency forbid."""
