@@ -36,7 +36,7 @@ $(BIN)/python:
 $(VENV)/installed: $(BIN)/python pyproject.toml
 	@$(BIN)/python scripts/machine.py check
 	$(BIN)/python -m pip install -q --group build
-	@echo "installing dsm_native in place: about two minutes"
+	@echo "installing dsm_native in place: about three minutes"
 	PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --no-build-isolation -e .
 	@touch $@
 
@@ -127,7 +127,7 @@ test-long: build $(VENV)/bench
 test-campaigns: build $(VENV)/bench
 	$(CAMPAIGN) campaigns $(if $(AGAIN),--again)
 
-## Long tests: test-guest: Run services under real systemd, Docker and memory limits in qemu (needs root)
+## Long tests: test-guest: Run services under real systemd, Docker, Slurm and NFS in qemu (needs root)
 test-guest: build
 	GUEST_PYTHON="$(if $(filter /%,$(BIN)),,$(CURDIR)/)$(BIN)/python" $(MAKE) -k -C tests/guest
 

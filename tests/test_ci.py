@@ -20,7 +20,7 @@ echo "${DSM_SHARD:--} $call" >>"$LOG"
 """
 PROGRAMS = (
     "aarch64-linux-gnu-gcc apt-get chromium clang container etcd find gcc git make pgrep promtool "
-    "python python-config redis-server rsync sleep systemd-analyze valgrind"
+    "ccache python python-config redis-server rsync sleep systemd-analyze valgrind"
 )
 
 
@@ -129,7 +129,9 @@ def test_since_skips_the_native_jobs_unless_their_files_changed(
     (tmp_path / path).touch()
     if is_tracked:
         git("add", path)
-    status, results, _ = run_ci("--since", "HEAD")
+    status, results, calls = run_ci("--since", "HEAD")
+    assert any("tsan" in call for call in calls) == (path in ("csrc/a/b.h", "setup.py"))
+    assert any("memcheck" in call for call in calls) == ("core" in jobs)
     assert (status, list(results)) == (0, ["setup", *jobs, "leftovers"])
     assert run_ci("--since", "missing") == run_ci("--since") == (2, {}, [])
 

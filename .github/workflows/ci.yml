@@ -30,6 +30,11 @@ jobs:
           - {job: packages}
           - {job: core}
     steps:
+      - if: contains(fromJSON('["python", "compatibility"]'), matrix.job) && !vars.PIP_EXTRA_INDEX_URL
+        run: |
+          echo "::error::Set the repository variable PIP_EXTRA_INDEX_URL to an index that has the" \
+            "CPU build of PyTorch. The default build includes CUDA, and can fill the disk."
+          exit 1
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the programs of the releases are read from the history
@@ -39,8 +44,14 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: actions/cache@v4
+        with:
+          path: |
+            build/ccache
+            build/cython
+          key: compilers-${{ matrix.job }}-${{ github.sha }}
+          restore-keys: compilers-${{ matrix.job }}-
       - run: bash .ci/run ${{ matrix.job }}
         env:
           DSM_SHARD: ${{ matrix.shard }}
-          # Set this repository variable to an index that has the CPU build of PyTorch.
           PIP_EXTRA_INDEX_URL: ${{ vars.PIP_EXTRA_INDEX_URL }}
