@@ -1,7 +1,7 @@
 """The commands of docs/backups.md, run as written, restore and upgrade a gunicorn service.
 
 By default, the upgrade leaves the package as it is. A long run installs release 0.5.0 with pip, and
-upgrades that installation while the service runs.
+replaces that environment. It also upgrades one in place, as earlier guides taught.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Host:
             if line.startswith("systemctl "):
                 getattr(self, line.split()[1])()
             else:
-                path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+                path = f"{self.root}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
                 variables = environment(PATH=path, PYTHONWARNINGS="", **self.variables)
                 subprocess.run(["sh", "-ec", line], check=True, env=variables)
 
@@ -148,21 +148,30 @@ def install_release(folder, venv):
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_guide_upgrades_a_running_service(unit, name, tmp_path):
-    venv = tmp_path / "srv" / name / ".venv"
+@pytest.mark.parametrize("in_place", [False, True] if LONG else [False])
+def test_guide_upgrades_a_running_service(unit, name, tmp_path, in_place):
+    (venv := tmp_path / "srv" / name / ".venv").parent.mkdir(parents=True)
+    venv.symlink_to("venv-1")
     if LONG:
-        install_release(tmp_path / "srv", venv)
+        install_release(tmp_path / "srv", venv.resolve())
         host = Host(unit, name, tmp_path, venv / "bin/python", PYTHONPATH="")
     else:
-        (venv / "bin").mkdir(parents=True)
-        (venv / "bin/pip").symlink_to("/bin/true")
+        for stub in tmp_path / "bin/python3", venv.parent / "venv-2/bin/pip":
+            stub.parent.mkdir(parents=True)
+            stub.symlink_to("/bin/true")
         host = Host(unit, name, tmp_path)
     host.variables["DEPLOYMENT"] = "old"
     host.start()
     assert [host.order(), host.order()] == [2, 6]
     host.get("/bill")  # this task can finish only in the new deployment
     host.variables["DEPLOYMENT"] = "new"
-    host.follow("Upgrade")
+    if in_place:
+        upgrade = [venv / "bin/pip", "install", "--upgrade", *tmp_path.glob("srv/wheels/*")]
+        subprocess.run(upgrade, check=True, env=environment(PYTHONPATH="", PYTHONWARNINGS=""))
+        host.restart()
+    else:
+        host.follow("Upgrade")
+        assert venv.resolve().name == "venv-2"
     assert host.get("/total") == 7
     assert host.order() == 12
     host.stop()
