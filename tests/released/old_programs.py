@@ -24,7 +24,7 @@ ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start
 EXCLUDED = {
     "77410fc:docs/scale-out.md": "it starts Dask without binding it to loopback",
 }
-# Output that ee7526e2 already changed, as docs/upgrading.md describes: (former text, current text).
+# Output that ee7526e2 already changed, as CHANGELOG.md describes: (former text, current text).
 CHANGED_OUTPUT = {
     "77410fc:docs/agreement.md": ("'colour': no", "cannot write 'colour': no"),  # error wording
     "77410fc:docs/watching.md": ('"fr"} 2\n', '"fr"} 2.0\n'),  # counters are doubles
