@@ -5,6 +5,8 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from posix import listdir
 
+_PF_FORKNOEXEC = 0x40
+
 
 class Stat:
     """The status of a process or thread. Times are in clock ticks.
@@ -30,6 +32,7 @@ class Stat:
         self.parent, self.flags, self.cpu_time = read(4), read(9), read(14) + read(15)
         self.session, self.threads, self.start_time = read(6), read(20), read(22)
         self.wait_channel, self.exit_code = read(35), read(52)
+        self.is_forked = bool(self.flags & _PF_FORKNOEXEC)
 
 
 def read_start(pid: int) -> int | None:

@@ -93,7 +93,7 @@ class DeathLog:
             self._period_end = time.monotonic() + PERIOD_SECONDS
         if self._logged < WARNINGS_MAX:
             self._logged += 1
-            _warn(text)
+            log_warning(text)
         else:
             self._omitted += 1
             self._omitted_retries += is_retried
@@ -103,7 +103,7 @@ class DeathLog:
         """Log the summary if the period or the pool has ended."""
         if is_final or time.monotonic() >= self._period_end:
             if self._omitted:
-                _warn(
+                log_warning(
                     f"{self._omitted} more workers died, which caused {self._omitted_retries} "
                     f"retries. The last one: {self._last_text}"
                 )
@@ -111,9 +111,10 @@ class DeathLog:
 
 
 @dropping_unwritable_output()
-def _warn(text: str) -> None:
+def log_warning(text: str, once: object = None) -> None:
+    """Log a warning from the watcher thread, which no error of a handler may end."""
     try:
-        warn("dsm_native.mp: %s", text)
+        warn("dsm_native.mp: %s", text, once=once)
     except Exception:  # `logging` cannot be imported, or a handler cannot open its file
         with suppress(Exception):
             sys.stderr.write(f"dsm_native.mp: {text}\n")

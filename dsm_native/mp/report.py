@@ -9,6 +9,7 @@ from dsm_native.mp.stacks import describe_call
 
 _BAR_COLUMNS = 24
 _BAR_SYMBOLS = {"starting": "+", "running": "#", "moving": "=", "waiting": "."}
+_COMPETITION = "The workers' native threads compete for the CPUs. Pass threads_per_worker=1."
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,8 @@ class PoolReport:
         bytes_received: The size of the serialized results.
         slowest: The finished chunk that ran longest, if any.
         workers: The times of each worker.
+        threads_compete: Whether the workers' busy native threads have outnumbered the CPUs for
+            seconds. `threads_per_worker=1` prevents that.
     """
 
     calls: int
@@ -77,6 +80,7 @@ class PoolReport:
     bytes_received: int
     slowest: ChunkReport | None
     workers: tuple[WorkerReport, ...]
+    threads_compete: bool = False
 
     def __str__(self) -> str:
         titles = "".join(f"{symbol} {name}".rjust(12) for name, symbol in _BAR_SYMBOLS.items())
@@ -88,6 +92,7 @@ class PoolReport:
                 f"slowest chunk: {self.slowest or 'none has finished'}",
                 f"{'worker':<7}{'calls':>11}{titles}{'CPU':>12}",
                 *map(_format_row, self.workers),
+                *[_COMPETITION] * self.threads_compete,
             ]
         )
 
@@ -111,7 +116,9 @@ def _format_size(size: int) -> str:
     return f"{size} B"
 
 
-def measure_pool(queue: OwnerEnd, pids: list[int], deaths: int) -> PoolReport:
+def measure_pool(
+    queue: OwnerEnd, pids: list[int], deaths: int, threads_compete: bool
+) -> PoolReport:
     """Read the counters of a queue, and the gauges of the workers that have these pids."""
     workers, slowest = [], None
     for index, pid in enumerate(pids):
@@ -125,4 +132,5 @@ def measure_pool(queue: OwnerEnd, pids: list[int], deaths: int) -> PoolReport:
         items = None if first < 0 else range(first, first + count)
         slowest = ChunkReport(function, items, queue.slowest_ns / 1e9)
     counts = sum(worker.calls for worker in workers), queue.chunks, deaths, queue.retried
-    return PoolReport(*counts, queue.bytes_sent, queue.bytes_received, slowest, tuple(workers))
+    sizes = queue.bytes_sent, queue.bytes_received
+    return PoolReport(*counts, *sizes, slowest, tuple(workers), threads_compete)

@@ -30,10 +30,12 @@ from dsm_native.mp.worker import Program
 
 if TYPE_CHECKING:
     from dsm_native.mp.report import PoolReport
+    from dsm_native.mp.thread_watch import ThreadWatch
     from dsm_native.nodes.restart import Restarts
 
 RESULT_FILES_MAX = 8  # more workers share files, at the cost of taking turns to write
 POLL_SECONDS = 0.5  # a worker's own child can keep its sentinel open
+UNWATCHED_POLLS = 1  # with work, before the workers' threads are checked
 EXIT_SECONDS = 0.05  # for an idle worker to flush its output before it is terminated
 RESTART_SECONDS = 1.0  # between the starts of a worker that keeps failing
 STUCK_SECONDS = 10.0  # that a starting replacement may sleep while `join` and calls wait for it
@@ -94,6 +96,8 @@ class Supervisor:
         self._is_stopped = self._is_joining = False
         self._deaths = DeathLog()
         self._longest_start = 0.0
+        self._busy_polls = 0
+        self._thread_watch: ThreadWatch | None = None
 
     def _locate(self, index: int) -> tuple[Descriptor, int]:
         part, file = divmod(index, len(self._results))
@@ -148,7 +152,9 @@ class Supervisor:
 
         self.queue.check_process()
         self._record_cpu_times()
-        return measure_pool(self.queue, [place.pid for place in self.places], self._deaths.count)
+        pids = [place.pid for place in self.places]
+        threads_compete = self._thread_watch is not None and self._thread_watch.threads_compete
+        return measure_pool(self.queue, pids, self._deaths.count, threads_compete)
 
     def _record_cpu_times(self) -> None:
         # A worker records its own only between calls, and may be killed during a long one.
@@ -253,8 +259,22 @@ class Supervisor:
             for sentinel, place in running.items():
                 if sentinel in readable or (polls and place.process.exitcode is not None):
                     self._reap(place)
+            if polls and self.queue.jobs and not self._is_stopped:
+                self._check_threads()
         self._free_files()
         self._deaths.flush(is_final=True)
+
+    def _check_threads(self) -> None:
+        self._busy_polls += 1
+        if self._busy_polls <= UNWATCHED_POLLS:
+            return
+        with suppress(OSError, ImportError, MemoryError):  # a warning is not worth the watcher
+            if self._thread_watch is None:
+                with importing:
+                    from dsm_native.mp.thread_watch import ThreadWatch
+
+                self._thread_watch = ThreadWatch(self._program.threads is not None)
+            self._thread_watch.check({one.pid: one.gauge for one in self.places if one.process})
 
     def _start_due_workers(self) -> float:
         """Return the seconds until the next start."""

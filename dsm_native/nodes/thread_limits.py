@@ -13,7 +13,6 @@ from dsm_native._lifetime.proc import Stat, list_mappings
 from dsm_native._typing import Any
 
 THREADS_MAX = 4096  # of a numeric library in one worker
-_PF_FORKNOEXEC = 0x40  # a flag in /proc/PID/stat
 _OMP_PAUSE_SOFT = 1
 # The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.
 THREADS = (
@@ -126,7 +125,7 @@ def release_openmp_threads(count: int) -> None:
     with contextlib.suppress(OSError):
         # If this process has itself lost such threads in a fork, the call would wait for them.
         is_needed = count > 1 and _count_threads() > threading.active_count()
-        if is_needed or not Stat("self").flags & _PF_FORKNOEXEC:
+        if is_needed or not Stat("self").is_forked:
             for _, library in _open_loaded(("libgomp",)):
                 if hasattr(library, "omp_pause_resource_all"):  # from GCC 9
                     library.omp_pause_resource_all(_OMP_PAUSE_SOFT)

@@ -24,6 +24,13 @@ cdef extern from "os/os_worker_signals.h" nogil:
 cdef extern from "<time.h>" nogil:
     int clock_getcpuclockid(pid_t pid, clockid_t *clock)
 
+cdef extern from "Python.h":
+    ctypedef struct ThreadState "PyThreadState":
+        void *prev  # the next newer thread
+        void *datastack_chunk  # NULL until the thread runs Python code
+        unsigned long native_thread_id
+    ThreadState *get_thread_state "PyThreadState_Get"()
+
 cdef enum:
     ABSENT, STARTING, WAITING, LOADING, RUNNING, REPLYING, PHASE_COUNT
 
@@ -31,7 +38,8 @@ cdef tuple PHASE_NAMES = ("absent", "starting", "waiting", "loading", "running",
 
 cdef struct Gauge:
     uint64_t slowest_serial, slowest_ns  # the owner reads this cache line for each outcome
-    uint64_t padding[12]
+    uint64_t main_thread                 # the address of its `ThreadState` in the worker
+    uint64_t padding[11]
     uint64_t phase, since_ns
     uint64_t calls, calls_before_chunk   # of the function, including the running one
     uint64_t spent_ns[<int>PHASE_COUNT]
@@ -127,6 +135,26 @@ cdef class WorkerGauge:
     def has_crashed(self):
         """Whether a fatal signal has left a stack."""
         return dsm_load_acquire_u32(&self.gauge.signals.has_crashed) != 0
+
+    def list_python_threads(self, int memory):
+        """Return the ids of the threads that run Python code, given the worker's /proc/PID/mem.
+
+        The kernel cannot distinguish them from native threads, and a signal would disturb the
+        worker. A thread that exits meanwhile can cause an OSError or an incomplete result.
+        """
+        cdef ThreadState state
+        cdef int64_t address = self.gauge.main_thread
+        threads, visited = set(), {0}
+        while address not in visited:
+            visited.add(address)
+            data = os.pread(memory, sizeof(state), address)
+            if <size_t>len(data) != sizeof(state):
+                raise ProcessLookupError("cannot list a worker's threads: one has exited")
+            memcpy(&state, PyBytes_AS_STRING(data), sizeof(state))
+            if state.datastack_chunk:
+                threads.add(state.native_thread_id)
+            address = <int64_t>state.prev
+        return threads
 
     def request_stack(self, int pid, bint then_die=False):
         """Signal the process. Return the argument of `read_stack`, or None if it cannot answer."""

@@ -18,7 +18,7 @@ from dsm_native._native.tasks.spool cimport Block, Spool
 from dsm_native._native.values.messages cimport dumps, loads
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t
-from libc.string cimport memset
+from libc.string cimport memcpy, memset
 from libcpp cimport bool as cbool
 from posix.time cimport CLOCK_PROCESS_CPUTIME_ID, clock_gettime, timespec
 from posix.types cimport clockid_t, pid_t

@@ -54,6 +54,7 @@ cdef class WorkerEnd(QueueEnd):
     def watch_signals(self):
         """Report stacks and Ctrl-C. Call this again after the program may have set handlers."""
         cdef int number = dsm_os_worker_signals_choose()
+        self.gauge.main_thread = <uint64_t>get_thread_state()
         try:
             if self.stack_file is None:
                 self.stack_file = open_memory_file()
