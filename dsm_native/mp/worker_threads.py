@@ -5,9 +5,13 @@ from __future__ import annotations
 import multiprocessing
 
 from dsm_native._native.parsing import as_count
+from dsm_native._native.tasks.spool import reuse_heap_blocks
 from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes import thread_limits
+
+# Numeric tasks otherwise spend about a tenth of their time on page faults in temporary arrays.
+TEMPORARY_BYTES = 16 << 20
 
 
 class WorkerThreads:
@@ -39,8 +43,9 @@ class WorkerThreads:
             process.name = name
 
     def apply(self) -> None:
-        """Set the threads of this process."""
+        """Prepare this process for numeric work."""
         thread_limits.set_threads(self.count)
+        reuse_heap_blocks(TEMPORARY_BYTES)
 
 
 class _NameWithVariables(str):

@@ -10,7 +10,7 @@ from cpython.buffer cimport PyBUF_ANY_CONTIGUOUS, PyBuffer_Release, PyObject_Get
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_SetFromErrno
-from cpython.mem cimport PyMem_Free, PyMem_Realloc
+from cpython.mem cimport PyMem_Free, PyMem_RawFree, PyMem_RawMalloc, PyMem_Realloc
 from libc.stdint cimport UINT64_MAX
 from libc.string cimport memmove
 from libcpp cimport bool as cbool
@@ -33,6 +33,20 @@ cdef enum:
     HUGE_SHARE = 4  # nor is one that exceeds this part of the free memory under a limit
     CHECKED_BYTES_MIN = 8 << 20  # reading the budget would slow down smaller messages
     SPARE_BYTES = 8 << 20  # the program's code counts as free, but must stay in memory
+    HEAP_BLOCK_BYTES_MAX = 32 << 20  # glibc always maps a larger block separately
+
+cdef uint64_t heap_block_bytes = 128 << 10  # the largest size so far, from glibc's default
+
+
+cpdef void reuse_heap_blocks(uint64_t size) noexcept:
+    """Let glibc reuse freed blocks up to this size, instead of faulting their pages in again.
+
+    It retains at most twice the largest block that was ever freed, unless the program has tuned it.
+    """
+    global heap_block_bytes
+    if heap_block_bytes < size < HEAP_BLOCK_BYTES_MAX:
+        heap_block_bytes = size
+        PyMem_RawFree(PyMem_RawMalloc(size))
 
 
 def open_memory_file():
@@ -122,6 +136,7 @@ cdef class Spool:
         cdef uint64_t offset = block.offset + size
         if block.parts == 1:
             return read_part(self.descriptor, offset, block.size - size, True)
+        reuse_heap_blocks(block.size)  # as the standard pool's single buffer does
         table = read_part(self.descriptor, block.offset, size, True)
         cdef const uint64_t *entries = <const uint64_t *>PyBytes_AS_STRING(table)
         parts = []
