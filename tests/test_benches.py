@@ -46,7 +46,7 @@ BRIEF_PARTS += ["recovery.killed_holders", "cluster.rebalance", "cluster.ring"]
 PARTS = {name: parts.load_part(name) for name in parts.find_parts()}
 BY_NAME = {target.name: target for part in PARTS.values() for target in part.TARGETS}
 MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("frozen_file_", "hosts_pool_"))}
-MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith("published_")}
+MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("published_", "numeric_"))}
 LMDB_ROWS = {name for name in BY_NAME if "lmdb" in name or name.startswith("view")} - MAY_BE_ABSENT
 
 
@@ -289,6 +289,13 @@ def test_zipf_draws_the_first_rank_most_often():
 )
 def test_ratio_without_a_clear_winner_shows_its_spread(low, ratio, high, text):
     assert publish.format_ratio(ratio, {"low": low, "high": high}) == text
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"), [([], "over 2 ×"), ([8], "2.0 ×"), ([1, 2, 4], "0.50 ×")]
+)
+def test_stopped_single_and_repeated_runs_are_compared_with_joblib(seconds, text):
+    assert publish.format_against_joblib(seconds, [2, 4, 8]) == text
 
 
 def test_every_published_program_is_pinned():

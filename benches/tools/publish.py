@@ -22,10 +22,11 @@ from pathlib import Path
 from benches import RESULTS, ROOT
 from benches.harness import machine, plot
 from benches.harness.results import read_results
+from benches.harness.rounds import ratio as compute_ratio
 from benches.harness.table import cells
 from benches.harness.targets import number, two_digits
 from benches.peers import OURS
-from benches.programs import libraries, published, workers
+from benches.programs import libraries, numeric, published, workers
 
 DOCUMENTS = ("README.md", "docs/performance.md", "benches/targets.md")
 MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
@@ -84,6 +85,7 @@ def format_headlines(result: dict, _: dict) -> str:
             "`mp.Pool` on tasks that do almost no work",
             f"{show('mp_grid_mean')} the standard pool's time; at worst: {show('mp_grid_worst')}",
         ),
+        ('Numeric programs with `threads_per_worker=1` and "fork"', format_numeric_range(result)),
         ("`get` / `put` of 64 bytes with two replicas, median", medians),
         ("Opening a 480 MB data frame with `view`", show("frame_view")),
         (
@@ -157,6 +159,37 @@ def format_programs(result: dict, _: dict) -> str:
                 lines.append((label, method, *costs, str(len(rounds["time"]["ours"]))))
     heading = ("Program", "Start method", "dsm_native", "Standard pool", "Time", "Memory", "Rounds")
     return format_table(heading, lines) if lines else "Not measured.\n"
+
+
+def format_numeric(result: dict, _: dict) -> str:
+    """Return the time of each way to run a numeric program, relative to joblib."""
+    lines = []
+    for name, (label, *_details) in numeric.PROGRAMS.items():
+        row = f"numeric_{name}"
+        if rounds := result["raw"].get(row):
+            times = rounds["time"]
+            costs = (statistics.median(rounds[cost]["joblib"]) for cost in ("time", "memory"))
+            ratios = (format_against_joblib(times[peer], times["joblib"]) for peer in numeric.PEERS)
+            memory = format_measurement(result, f"{row}_memory")
+            lines.append((label, format_costs(*costs), *ratios, memory))
+    heading = ("Program", "joblib", *numeric.PEERS.values(), f"Memory of {numeric.PEERS['fork']}")
+    return format_table(heading, lines) if lines else "Not measured.\n"
+
+
+def format_against_joblib(seconds: list[float], joblib: list[float]) -> str:
+    if not seconds:
+        return f"over {numeric.STOP_FACTOR} ×"
+    figure = compute_ratio(seconds, joblib if len(seconds) > 1 else [statistics.median(joblib)])
+    return format_ratio(figure.value, {"low": figure.low, "high": figure.high})
+
+
+def format_numeric_range(result: dict) -> str:
+    """Return our best and worst ratio among the numeric programs."""
+    names = {f"numeric_{name}_fork" for name in numeric.PROGRAMS}
+    ratios = [row["measured"] for row in result["rows"] if row["name"] in names and row["measured"]]
+    if not ratios:
+        return "not measured"
+    return f"{two_digits(min(ratios))} to {two_digits(max(ratios))} × joblib's time"
 
 
 def format_worker_curves(result: dict, _: dict) -> str:
@@ -317,6 +350,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "levels": format_levels,
     "program_ratios": format_program_ratios,
     "published": format_published,
+    "numeric": format_numeric,
     "programs": format_programs,
     "worker_curves": format_worker_curves,
     "comparisons": format_comparisons,
