@@ -8,6 +8,7 @@ import asyncio
 import importlib
 import multiprocessing
 import queue
+import random
 import sys
 import threading
 import time
@@ -28,6 +29,10 @@ def register(kind: str, label: str) -> Callable:
 
 def load(size: int) -> np.ndarray:
     return np.ones(size, "u1")
+
+
+def render(size: int) -> dict:
+    return {"status": 200, "body": "x" * size}
 
 
 def write(result: np.ndarray) -> int:
@@ -94,6 +99,20 @@ async def serve(executor, size: int) -> int:
         exports.append(await fetch(executor, 5 * size))
     await clients
     return count_bytes(exports)
+
+
+@register(EXECUTOR, "a server caches dicts with 2 MB of text")
+async def cache_pages(executor, size: int) -> int:
+    keys = iter(random.Random(1).choices(range(5 * COUNT // 2), k=5 * COUNT))
+    loop, cache, sizes = asyncio.get_running_loop(), {}, []
+
+    async def handle_requests() -> None:
+        for key in keys:
+            cache[key] = await loop.run_in_executor(executor, render, size // 5)
+            sizes.append(len(cache[key]["body"]))
+
+    await asyncio.gather(*(handle_requests() for _ in range(8)))
+    return sum(sizes)
 
 
 @register(EXECUTOR, "asyncio.as_completed, a loop that sleeps")

@@ -128,6 +128,29 @@ def test_copies_that_callbacks_retain_are_not_paced():
     check_unpaced([register, "while len(held) < 16: time.sleep(0.01)"])
 
 
+PAGES = {
+    "dict": "{'key': 1, 'body': 'x' * size}",
+    "object": "types.SimpleNamespace(body='\\u4e16' * (size // 3))",
+    "rows": "[(row, bytes(size // 200)) for row in range(200)]",
+}
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_long_strings_within_the_allowance_are_not_paced(page):
+    source = f"""
+import time, types
+from dsm_native import mp
+def render(size): return {PAGES[page]}
+with mp.get_context("fork").ProcessPoolExecutor(2) as executor:
+    pending = [executor.submit(render, 2 << 20) for _ in range(14)]
+    start = time.thread_time()
+    while not pending[-1].done(): pass
+    print(time.thread_time() - start)
+"""
+    run = partial(subprocess.check_output, [sys.executable, "-c", source], timeout=TIMEOUT_S)
+    eventually(lambda: float(run()) < 0.5, "the results arrive sooner than the pace allows")
+
+
 @pytest.fixture
 def gates():
     GATES[:] = FORK.Event(), FORK.Event()

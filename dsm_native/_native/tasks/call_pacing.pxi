@@ -15,6 +15,12 @@
 
 cdef extern from "Python.h":
     Py_ssize_t count_references "Py_REFCNT"(PyObject *)
+    ctypedef struct Traversable "PyTypeObject":
+        int (*tp_traverse)(PyObject *, int (*)(PyObject *, void *) noexcept, void *) noexcept
+    Traversable *get_type "Py_TYPE"(PyObject *)
+    bint PyObject_IS_GC(PyObject *)
+    bint PyUnicode_IS_ASCII(PyObject *)
+    int PyUnicode_KIND(PyObject *)
 
 cdef enum:
     UNPACED_BYTES = 32 << 20
@@ -22,6 +28,7 @@ cdef enum:
     SMALL_FACTOR = 16  # a result does not wait because of one that is this many times larger
     RESULT_OVERHEAD_BYTES = 200  # of the objects that hold a result
     OBJECT_FACTOR = 6  # small objects take about this multiple of their encoded size
+    SHORT_TEXT_BYTES = 64  # a string counts as a small object up to this length
     PROBES = 8  # the levels of a result, and the items of each, among which a witness is chosen
     PIPE_NS_PER_BYTE = 5  # a slow pipe
     PIPE_NS_PER_RESULT = 30_000
@@ -41,9 +48,40 @@ cdef inline int64_t estimate_pipe_ns(int64_t size) noexcept:
     return PIPE_NS_PER_RESULT + size * PIPE_NS_PER_BYTE
 
 
+cdef struct TextCount:
+    int64_t size  # of the long strings in a stream, which take no more memory when decoded
+    int64_t visits_left
+    int depth
+    bint includes_bytes  # no bytes object was passed outside the stream
+
+
+cdef int count_text(PyObject *item, void *argument) noexcept:
+    # Visits only the objects that belong to the result alone, which no other thread can reach.
+    cdef TextCount *count = <TextCount *>argument
+    cdef int64_t length = 0
+    count.visits_left -= 1
+    if count_references(item) == 1:
+        if type(<object>item) is str:
+            length = len(<str>item) * (1 if PyUnicode_IS_ASCII(item) else PyUnicode_KIND(item) + 1)
+        elif type(<object>item) is bytes or type(<object>item) is bytearray:
+            length = len(<object>item) * count.includes_bytes
+        elif count.depth < PROBES and PyObject_IS_GC(item):
+            count.depth += 1
+            get_type(item).tp_traverse(item, count_text, count)
+            count.depth -= 1
+    count.size += max(length - SHORT_TEXT_BYTES, 0)
+    return count.visits_left <= 0
+
+
 cdef uint64_t estimate_memory(object message, object value, uint64_t size) except? 0:
+    cdef int64_t length
+    cdef TextCount text
     if type(value) is not bytes and type(value) is not str:
-        size += (OBJECT_FACTOR - 1) * len(stream_of(message))
+        length = len(stream_of(message))
+        # A result with more objects than these visits consists mainly of small ones.
+        text = TextCount(0, length // SHORT_TEXT_BYTES, 0, type(message) is bytes)
+        count_text(<PyObject *>value, &text)
+        size += (OBJECT_FACTOR - 1) * max(length - text.size, 0)
     return size + RESULT_OVERHEAD_BYTES
 
 
