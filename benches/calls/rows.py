@@ -59,6 +59,7 @@ REGION = (
     "await $.put_async('a', 1)",
     "$.put_many(ten)",
     "$.put('z', 1); $.delete('z')",
+    "await $.put_async('z', 1); await $.delete_async('z')",
     "$.add('n', 1)",
     "with $.lock('a'): pass",
 )
@@ -104,7 +105,6 @@ CALLS = [
     "cache.cache_info()",
     "cache.broadcast(1)",
     "await cache.get_or_load_async('a', int)",
-    "await cache.put_async('z', 1); await cache.delete_async('z')",
     "through['a']; through.invalidate('a')",
     "through.put('a', 1)",
     "with through.changing('a'): pass",

@@ -220,10 +220,12 @@ cdef object fault_error(dsm_status status, const dsm_fault *fault, object subjec
     if status == DSM_NOT_FOUND:
         return exceptions.KeyNotFoundError(subject)
     if status == DSM_LOCK_TIMEOUT:
-        return exceptions.LockTimeoutError(
+        error = exceptions.LockTimeoutError(
             f"cannot access {subject!r}: the lock of {location(fault)} was not acquired within "
             f"{waited:.3g} s; it is held by {holder_text(fault)}. Nothing was changed"
         )
+        error._holder_pid = fault.process.pid  # awaited writes share threads by their obstacle
+        return error
     if status == DSM_VERSION_CONFLICT:
         return exceptions.VersionConflictError(
             f"cannot write {subject!r}: expected version {fault.left}, found "

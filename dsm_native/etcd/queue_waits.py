@@ -13,10 +13,12 @@ from __future__ import annotations
 import contextlib
 import copy
 import encodings.idna  # noqa: F401 - a fork must not find the thread importing it
+import math
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from dsm_native._base.entropy import chance
@@ -88,7 +90,8 @@ class QueueWatcher:
         """Wait like `wait`. If the task is canceled, `undo` gets a result that it has missed."""
         import asyncio  # imported on demand
 
-        connections, result = self._connections, await _run_in_thread(attempt, undo)
+        run_attempt = partial(_run_in_thread, self.store, condition, attempt, undo)
+        connections, result = self._connections, await run_attempt()
         if not isinstance(result, QueueState) or not seconds_left(deadline):
             return result
         loop, woken = asyncio.get_running_loop(), asyncio.Event()
@@ -106,7 +109,7 @@ class QueueWatcher:
                 woken.clear()
                 if self._should_attempt(waiter, deadline):
                     waiter.connections = self._connections
-                    result = await _run_in_thread(attempt, undo)
+                    result = await run_attempt()
                     if self._is_last_attempt(waiter, result, deadline):
                         return result
 
@@ -228,14 +231,17 @@ class QueueWatcher:
 
 
 async def _run_in_thread(
-    attempt: Callable[[], Result | QueueState], undo: Callable[[Result], object]
+    store: QueueStore,
+    condition: Condition,
+    attempt: Callable[[], Result | QueueState],
+    undo: Callable[[Result], object],
 ) -> Result | QueueState:
     import asyncio  # imported on demand
 
     loop = asyncio.get_running_loop()
     outcome: Future[Result | QueueState] = Future()
 
-    def run() -> None:
+    def run(_: float) -> None:
         if outcome.set_running_or_notify_cancel():
             try:
                 outcome.set_result(attempt())
@@ -247,9 +253,9 @@ async def _run_in_thread(
             undo(result)
 
     try:
-        await loop.run_in_executor(None, run)
+        await store._application._call_threads.get().submit(run, math.inf, lane=condition)
     except asyncio.CancelledError:
-        if not outcome.cancel():
+        if not outcome.cancel():  # `asyncio.run` waits for the loop's executor
             await asyncio.wait([loop.run_in_executor(None, revert)], timeout=REQUEST_S)
         raise
     return outcome.result()

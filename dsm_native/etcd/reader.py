@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import ItemsView, Iterable, Iterator
+from collections.abc import Hashable, ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level
@@ -148,6 +148,10 @@ class EtcdReader(Region[Key, Value]):
         ):
             return RegionReader.get(replica, key, default)
         return await self._get_in_thread(key, default, consistency)
+
+    def _name_lane(self, consistency: str | None) -> Hashable:
+        level = check_level(consistency) or self.consistency
+        return None if level == "strong" else (self._region_name, level)
 
     def _get_threads(self) -> CallThreads:
         return self._application._call_threads.get()

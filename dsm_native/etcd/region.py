@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_lock_timeout, redact
@@ -60,6 +61,11 @@ from dsm_native.regions.region import Key, Value
 from dsm_native.regions.transaction import RETRIES, Result, pause, transact
 
 _MISSING = object()
+
+
+def _name_write_lane(timeout: Duration | None) -> str:
+    """Separate the writes whose timeout includes the queue from a backlog that has no limit."""
+    return "writes" if timeout is None else "timed writes"
 
 
 class EtcdRegion(EtcdReader[Key, Value]):
@@ -211,6 +217,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
             key,
             value,
             timeout,
+            lane=_name_write_lane(timeout),
             if_version=if_version,
             ttl=ttl,
             while_held=None if while_held is None else LockHold(while_held),
@@ -296,6 +303,24 @@ class EtcdRegion(EtcdReader[Key, Value]):
         check_level(consistency)
         request = delete_request(encode_key(self._prefix, key))
         return self._change(key, request, if_version, while_held, timeout, unless_overdue=True)
+
+    async def delete_async(
+        self,
+        key: Any,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        while_held: EtcdLock | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Remove a key like `delete`, without blocking the event loop. See `Region.delete_async`.
+
+        The loop's thread must hold the lock `while_held`.
+        """
+        hold: Any = None if while_held is None else LockHold(while_held)
+        delete = partial(self.delete, key, if_version=if_version, while_held=hold)
+        lane = _name_write_lane(timeout)
+        return await self._write_in_thread(key, delete, timeout, consistency, lane)
 
     def __delitem__(self, key: Any) -> None:
         self.delete(key)
@@ -447,13 +472,26 @@ class EtcdRegion(EtcdReader[Key, Value]):
         threads, open_replica = self._get_threads(), self._application._open_replica
 
         def read() -> Awaitable[Any]:
-            return threads.run(
-                lambda _: self._version_to_exceed(key, newer_than, timeout), math.inf
+            limit = deadline and max(seconds_left(deadline), REQUEST_S)
+            return threads.submit(
+                lambda _: self._version_to_exceed(key, newer_than, timeout), limit, is_strict=False
             )
 
-        base = await (self._read_start_version(key, read) if newer_than is None else read())
-        replica = await threads.run(
-            lambda _: open_replica(self._region_name, allow_pickle=self._allow_pickle), math.inf
+        if newer_than is None:
+            base: Count = await self._read_start_version(key, read)
+        else:
+            base = newer_than
+            with contextlib.suppress(UnreachableError):  # the host's replica can still answer
+                await threads.submit(
+                    lambda _: self._find(key, 0, keys_only=True),  # removes an overdue value
+                    REQUEST_S,
+                    lane="single attempts",
+                    is_strict=False,
+                )
+        replica = await threads.submit(
+            lambda _: open_replica(self._region_name, allow_pickle=self._allow_pickle),
+            math.inf,
+            lane=(self._region_name, "open"),
         )
         return await replica.wait_async(
             key,
@@ -471,7 +509,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
             return version
         try:
             return await self._get_threads().run(
-                lambda _: starts.read_version(etcd_key, revisions[0]), math.inf
+                lambda _: starts.read_version(etcd_key, revisions[0])
             )
         except CompactedError:
             return version and revisions[0]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
@@ -34,7 +34,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.regions.consensus_transaction import ConsensusTransaction, decisions
 from dsm_native.regions.hidden import hidden_region
-from dsm_native.regions.region import write_each
+from dsm_native.regions.region import Region, write_each
 from dsm_native.regions.replicated import ReplicatedRegion, named
 from dsm_native.regions.timestamp_wait import Found
 from dsm_native.regions.trace import TracedMessage, listen
@@ -157,7 +157,7 @@ class ConsensusRegion(ReplicatedRegion):
     ) -> None:
         """Store an object from a coroutine. Concurrent calls are decided together.
 
-        A call that is awaited before the next one starts takes effect before it.
+        The awaited writes of one key take effect in the order of their start.
 
         Args:
             key: The key.
@@ -178,6 +178,35 @@ class ConsensusRegion(ReplicatedRegion):
             await put_grouped(self, key, value, optional_timeout(timeout))
         else:
             await self._put_in_thread(key, value, timeout, if_version=if_version)
+
+    async def delete_async(
+        self,
+        key: Any,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Remove a key without blocking the event loop. See `Region.delete_async`."""
+        delete = partial(self.delete, key, if_version=if_version)
+        return await self._write_in_thread(key, delete, timeout, check_level(consistency))
+
+    async def _write_in_thread(
+        self,
+        key: Any,
+        write: Callable[..., int],
+        timeout: Duration | None,
+        consistency: str | None,
+        lane: Hashable = None,
+    ) -> int:
+        from dsm_native.regions.group_commit import flush_puts  # it imports asyncio
+
+        await flush_puts(self, key)
+        return await Region._write_in_thread(self, key, write, timeout, consistency, "writes")
+
+    def _name_lane(self, consistency: str | None) -> Hashable:
+        is_strong, missing = check_level(consistency) in (None, "strong"), self._find_missing_logs()
+        return None if is_strong and not any(missing) else (is_strong, missing)
 
     async def _read_base(self, key: Any, level: str | None, deadline: float) -> Found | None:
         """Read before another task runs, or else the wait would miss a write of that task.

@@ -12,6 +12,7 @@ import functools
 import itertools
 from collections.abc import (
     Callable,
+    Hashable,
     ItemsView,
     Iterable,
     Iterator,
@@ -317,17 +318,55 @@ class Region(MutableMapping[Key, Value]):
         """
         if timeout is not None:
             timeout = check_write_timeout(timeout)
+        holder = None
         if not (busy_lines and self._has_write_in_thread(key)):
             try:
                 self.put(
                     key, value, if_version=if_version, timeout=NO_WAIT, consistency=consistency
                 )
                 return
-            except MUST_WAIT:
-                pass
-        await self._put_in_thread(
-            key, value, timeout, if_version=if_version, consistency=consistency
-        )
+            except MUST_WAIT as error:
+                holder = getattr(error, "_holder_pid", None)
+        await self._put_in_thread(key, value, timeout, consistency, holder, if_version=if_version)
+
+    async def delete_async(
+        self,
+        key: Key,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Remove a key like `delete`, without blocking the event loop.
+
+        It takes effect after this handle's earlier awaited writes of the key, even canceled ones.
+
+        Args:
+            key: The key.
+            if_version: Delete only if the key has this version.
+            timeout: Seconds to wait for other writers.
+            consistency: The level for this call.
+
+        Returns:
+            The version at which the key was removed.
+
+        Raises:
+            KeyNotFoundError: If the key is absent, as it may be after a canceled put.
+            VersionConflictError: If `if_version` is given and the key has another version.
+            LockTimeoutError: If the timeout expires. Nothing is changed.
+        """
+        if timeout is not None:
+            timeout = check_write_timeout(timeout)
+        holder = None
+        if not (busy_lines and self._has_write_in_thread(key)):
+            try:
+                return self.delete(
+                    key, if_version=if_version, timeout=NO_WAIT, consistency=consistency
+                )
+            except MUST_WAIT as error:
+                holder = getattr(error, "_holder_pid", None)
+        delete = functools.partial(self.delete, key, if_version=if_version)
+        return await self._write_in_thread(key, delete, timeout, consistency, holder)
 
     def _get_threads(self) -> CallThreads:
         from dsm_native.regions.call_threads import replica_threads  # it imports asyncio
@@ -345,18 +384,44 @@ class Region(MutableMapping[Key, Value]):
     def _has_write_in_thread(self, key: Any) -> bool:
         return self._get_threads().has_line(self._name_line(key))
 
+    def _name_lane(self, consistency: str | None) -> Hashable:
+        """Name the obstacle of a read at that level. None stands for a request to the members."""
+        return None
+
     async def _get_in_thread(self, key: Any, default: Any, consistency: str | None) -> Any:
-        return await self._get_threads().run(
-            lambda _: self.get(key, default, consistency=consistency)
+        return await self._get_threads().submit(
+            lambda _: self.get(key, default, consistency=consistency),
+            lane=self._name_lane(consistency),
         )
 
     async def _put_in_thread(
-        self, key: Any, value: Any, timeout: Duration | None, **options: Any
+        self,
+        key: Any,
+        value: Any,
+        timeout: Duration | None,
+        /,
+        consistency: Any = None,
+        lane: Any = None,
+        **options: Any,
     ) -> int:
-        limit = None if timeout is None else check_write_timeout(timeout)
         value = snapshot_value(value, self.allow_pickle)  # other tasks may reuse the value
-        return await self._get_threads().run(
-            lambda left: self.put(key, value, timeout=left, **options), limit, self._name_line(key)
+        put = functools.partial(self.put, key, value, **options)
+        return await self._write_in_thread(key, put, timeout, consistency, lane)
+
+    async def _write_in_thread(
+        self,
+        key: Any,
+        write: Callable[..., int],
+        timeout: Duration | None,
+        consistency: str | None,
+        lane: Hashable = None,
+    ) -> int:
+        """Return `write(timeout=, consistency=)`, after the earlier awaited writes of the key."""
+        return await self._get_threads().submit(
+            lambda left: write(timeout=left, consistency=consistency),
+            None if timeout is None else check_write_timeout(timeout),
+            [self._name_line(key)],
+            lane=lane,
         )
 
     async def _get_versioned_async(self, key: Key) -> tuple[Value, int]:

@@ -11,13 +11,15 @@ The replicas and logs are native (csrc/replica/). This module adds the methods b
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import math
 import os
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from operator import methodcaller
+from functools import partial
+from operator import gt, methodcaller
 from typing import Any, NamedTuple, TypeVar
 
 from dsm_native._base.aliases.names import public
@@ -42,15 +44,17 @@ from dsm_native._native.replication.groups import FIRST_COPY, GROUP_SIZE_MAX, li
 from dsm_native._native.replication.replica import ReplicaCore, UnappliedWriteError
 from dsm_native._native.replication.replica_reader import note_shown
 from dsm_native._native.replication.vector_clock import VectorClock, from_stamps
+from dsm_native._native.waiting import NO_WAIT, busy_lines
 from dsm_native.exceptions import (
     ConflictError,
+    DSMError,
     KeyNotFoundError,
     ReplicaBehindError,
     StoreFullError,
     UsageError,
 )
 from dsm_native.regions.consensus_transaction import ConsensusTransaction
-from dsm_native.regions.region import Region
+from dsm_native.regions.region import MUST_WAIT, Region, check_write_timeout
 from dsm_native.regions.timestamp_wait import StampedWait
 
 T = TypeVar("T")
@@ -288,17 +292,97 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
     ) -> None:
         """Store a value without blocking the event loop. See `Region.put_async`."""
         if consistency is not None and self._is_stronger(consistency):
-            await self._put_in_thread(
-                key, value, timeout, if_version=if_version, consistency=consistency
-            )
-            locked_updates.note_catch_up(self)  # for the locks of the loop's thread
+            await self._put_in_thread(key, value, timeout, consistency, if_version=if_version)
             return
         try:
             await super().put_async(key, value, if_version=if_version, timeout=timeout)
             return
         except UnappliedWriteError as unapplied:
             complete = unapplied.args[0]
-        await self._get_threads().finish(complete, optional_timeout(timeout))
+        await self._get_threads().finish(complete, optional_timeout(timeout), "home")
+
+    async def delete_async(
+        self,
+        key: Any,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Remove a key without blocking the event loop. See `Region.delete_async`."""
+        limit = None if timeout is None else check_write_timeout(timeout)
+        is_stronger = consistency is not None and self._is_stronger(consistency)
+        complete: Callable[[float], int] | None = None
+        if not (is_stronger or (busy_lines and self._has_write_in_thread(key))):
+            try:
+                return self._delete_at_home(key, if_version, NO_WAIT, None)
+            except UnappliedWriteError as unapplied:
+                complete = unapplied.args[0]
+            except (*MUST_WAIT, StoreFullError) as error:  # `delete` may find a substitute
+                if error.outcome != "unchanged":
+                    raise
+        if complete is not None:
+            return await self._get_threads().finish(complete, limit, "home")
+        delete = partial(self.delete, key, if_version=if_version)
+        lane = None if self._is_usable else "substitute"
+        return await self._write_in_thread(key, delete, limit, consistency, lane)
+
+    def _find_missing_logs(self) -> tuple[bool, ...]:
+        """Return for each log whether this handle's session needs more of it than the home has."""
+        return tuple(map(gt, self._observed(), self._at_replica(self._replica)._observed()))
+
+    def _name_lane(self, consistency: str | None) -> Hashable:
+        return self._is_stronger(consistency), self._find_missing_logs()
+
+    def _has_write_in_thread(self, key: Any) -> bool:
+        threads, line = self._get_threads(), self._name_line(key)
+        return threads.has_line(line) or threads.has_line((id(self), line))
+
+    async def _write_in_thread(
+        self,
+        key: Any,
+        write: Callable[..., int],
+        timeout: Duration | None,
+        consistency: str | None,
+        lane: Hashable = None,
+    ) -> int:
+        """Write in steps, so that a wait for other replicas delays as few writes as possible.
+
+        A cancellation drops the write while the home catches up. The key's next write does not wait
+        until this one has reached all replicas.
+        """
+        limit = None if timeout is None else check_write_timeout(timeout)
+        is_stronger, missing = self._is_stronger(consistency), self._find_missing_logs()
+        catches_up, is_prepared = is_stronger and not self._is_ordered, False
+
+        def prepare(left: float) -> None:
+            nonlocal is_prepared
+            with contextlib.suppress(StoreFullError):
+                if self._is_usable:  # otherwise, a deletion needs a substitute
+                    self._await_copy(consistency if catches_up else None, left)
+                    is_prepared = True
+
+        def commit(left: float) -> tuple[int, tuple[int, ...] | None]:
+            version = write(timeout=left, consistency=None if is_prepared else consistency)
+            return version, self._observed() if is_stronger and is_prepared else None
+
+        threads, line = self._get_threads(), self._name_line(key)
+        # A session that is ahead of the home delays only the writes of its own handle.
+        lines = [(id(self), line), None if any(missing) else line]
+        version, stamps = await threads.submit(
+            commit, limit, lines, lane=lane or (catches_up, missing), prepare=prepare
+        )
+        if stamps is not None:
+            state = "The change is in the log, and will be applied"
+            spread = partial(self._await_everywhere, stamps, key, state)
+            try:
+                await threads.finish(spread, limit, "all replicas")
+            except DSMError as error:
+                error.outcome = "committed"
+                raise
+        if is_stronger:
+            locked_updates.note_catch_up(self)  # for the locks of the loop's thread
+        return version
 
     # ---- deleting while the home replica is closed or has no memory to catch up -----------------
 

@@ -18,7 +18,7 @@ from dsm_native._native.primitives.listener import KeyWatch
 from dsm_native._native.regions.reader import RegionReader
 from dsm_native._native.replication.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
-from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, WaitTimeoutError
+from dsm_native.exceptions import DSMError, KeyNotFoundError, ReplicaBehindError, WaitTimeoutError
 from dsm_native.regions.key_wait import check_newer_than, timeout_error, wait_deadline
 from dsm_native.regions.region import Region
 
@@ -82,8 +82,17 @@ class StampedWait(Region):
                     return local, self._merge_prepared(key)
                 except KeyNotFoundError:
                     return local, (None, 0, None) if applied else None
-        return await self._get_threads().run(
-            lambda _: self._poll(key, base, level, deadline), math.inf
+        # In the queue, the call times out as `_poll` would.
+        lane, limit = self._name_lane(level), None
+        error: type[DSMError] | None = None if lane is None else ReplicaBehindError
+        if lane is not None and deadline != math.inf:
+            limit, error = max(deadline - time.monotonic(), SLICE_S), WaitTimeoutError
+        return await self._get_threads().submit(
+            lambda _: self._poll(key, base, level, deadline),
+            limit,
+            lane=lane,
+            is_strict=False,
+            error=error,
         )
 
     async def _read_base(self, key: Any, level: str | None, deadline: float) -> Found | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import MutableMapping
 
@@ -366,3 +367,51 @@ def test_one_of_concurrent_awaited_puts_meets_its_condition(mapping):
     refused = [isinstance(result, dsm.VersionConflictError) for result in results]
     assert refused == [number != mapping["a"] for number in range(4)]
     assert sum(refused) == 3
+
+
+def test_awaited_delete_agrees_with_the_plain_one(mapping):
+    async def main():
+        for level in (None, "strong", "sequential", "causal", "eventual"):
+            version = mapping.put("a", 1)
+            assert await mapping.delete_async("a", timeout=60, consistency=level) > version
+            assert "a" not in mapping
+            with pytest.raises(dsm.KeyNotFoundError):
+                await mapping.delete_async("a", consistency=level)
+        with pytest.raises(dsm.KeyTypeError):
+            await mapping.delete_async([])
+        for option, value in {"consistency": "firm", "timeout": -1}.items():
+            with pytest.raises(dsm.UsageError, match=option):
+                await mapping.delete_async("a", **{option: value})
+
+    asyncio.run(main())
+
+
+@kinds_with("versions")
+def test_awaited_delete_checks_its_condition(mapping):
+    old, new = mapping.put("a", 1), mapping.put("a", 2)
+    with pytest.raises(dsm.VersionConflictError):
+        asyncio.run(mapping.delete_async("a", if_version=old))
+    asyncio.run(mapping.delete_async("a", if_version=new))
+    assert "a" not in mapping
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout": 60, "consistency": "strong"}])
+def test_awaited_delete_follows_a_canceled_put(mapping, options):
+    async def serve(key):
+        try:
+            await mapping.put_async(key, True, **options)
+        finally:
+            with contextlib.suppress(KeyError):
+                await mapping.delete_async(key)
+
+    async def main():
+        handlers = []
+        for key in range(30):
+            handlers.append(asyncio.create_task(serve(key)))
+            await asyncio.sleep(0)
+            handlers[-1].cancel()
+        await asyncio.wait(handlers)
+        await mapping.put_async("last", True, **options)
+
+    asyncio.run(main())
+    assert list(mapping) == ["last"]

@@ -6,11 +6,12 @@ import asyncio
 import os
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from coroutines import finish_at_once, start_waiting
 from etcd_members import etcd
-from processes import TIMEOUT_S, fresh_name, stop
+from processes import TIMEOUT_S, eventually, fresh_name, stop
 
 import dsm_native as dsm
 from dsm_native.regions.call_threads import THREADS
@@ -82,3 +83,31 @@ def test_put_is_fenced_by_a_lock_of_the_loops_thread(application):
         asyncio.run(region.put_async("a", 2, while_held=lock))
     assert region["a"] == 1
     assert "lease" in region._find("a")
+    with pytest.raises(dsm.NotOwnerError):
+        asyncio.run(region.delete_async("a", while_held=lock))
+    with lock:
+        asyncio.run(region.delete_async("a", while_held=lock))
+    assert "a" not in region
+
+
+def test_backlog_of_puts_and_a_busy_executor_delay_no_other_call(proxy, proxied):
+    region, jobs, gate = proxied.default, proxied.queue("jobs"), threading.Event()
+    region["a"] = 1
+    proxy.faults.extend([lambda forward: gate.wait() and forward()] * THREADS)
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        puts = [region.put_async(key, key) for key in range(2 * THREADS)]
+        try:
+            backlog = await start_waiting(asyncio.to_thread(gate.wait), *puts)
+            eventually(lambda: not proxy.faults, "all threads wait for a reply")
+            async with asyncio.timeout(TIMEOUT_S):
+                assert await region.get_async("a") == 1
+                await region.delete_async("a", timeout=TIMEOUT_S)
+                await jobs.put_async(1)
+        finally:
+            gate.set()
+        await backlog
+
+    asyncio.run(main())
+    assert len(region) == 2 * THREADS

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from coroutines import finish_at_once, start_waiting
@@ -13,6 +15,7 @@ from stopped_holder import HOLDER, stopped_holder
 
 import dsm_native as dsm
 from dsm_native._native.waiting import busy_lines, version_of
+from dsm_native.regions import call_threads
 from dsm_native.regions.call_threads import THREADS, CallThreads
 
 NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
@@ -55,18 +58,22 @@ def test_puts_behind_a_stopped_writer_retain_their_order_and_values(name, settin
             await first
         with pytest.raises(dsm.LockTimeoutError):
             await region.put_async("b", "late", timeout=0.01)
+        with pytest.raises(dsm.LockTimeoutError):
+            await region.delete_async("d", timeout=0.01)
+        pair = await start_waiting(region.put_async("c", 1), region.delete_async("c"))
         holder.kill()
         holder.wait()
+        await pair
         await region.put_async("a", "last")
         await later
 
     before = {*threading.enumerate()}
     with dsm.Cluster(nodes=1, name=name, stripes=1, detection=NEVER) as cluster:
         region = cluster.region("region", **settings)
-        region["a"] = 0
+        region.update(a=0, d=0)
         with stopped_holder(cluster) as holder:
             asyncio.run(main(region, holder))
-        assert dict(region) == {"a": "last", "b": [1]}
+        assert dict(region) == {"a": "last", "b": [1], "d": 0}
     eventually(
         lambda: (
             not any(
@@ -196,6 +203,134 @@ def test_logged_put_that_must_wait_is_applied_once(linked, label):
     asyncio.run(main())
     assert region.get_many("ab", consistency="strong") == [[1], 1]
     assert region._log_progress() == (3, 3)
+
+
+def test_logged_delete_that_must_wait_returns_its_outcome(linked, label):
+    region = linked.region(label, consistency="sequential").at(2)
+    version = region.put("a", 1)
+    linked.links.cut(0, 2, one_way=True)
+
+    async def main():
+        first, second = [await start_waiting(region.delete_async("a")) for _ in range(2)]
+        linked.links.heal()
+        assert (await first)[0] > version
+        with pytest.raises(dsm.KeyNotFoundError):
+            await second
+
+    asyncio.run(main())
+
+
+def test_consensus_writes_of_all_forms_retain_their_order_beside_a_busy_executor(linked, label):
+    region, gate = linked.region(label, protocol="raft"), threading.Event()
+
+    def write(key):
+        yield region.put_async(key, 1)
+        yield region.delete_async(key)
+        yield region.put_async(key, 2, if_version=0)
+        yield region.put_async(key, 3, timeout=TIMEOUT_S)
+        yield region.put_async(key, 4)
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await start_waiting(asyncio.to_thread(gate.wait))
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                await asyncio.gather(*(call for key in range(20) for call in write(key)))
+        finally:
+            gate.set()
+
+    asyncio.run(main())
+    assert dict(region) == dict.fromkeys(range(20), 4)
+
+
+def test_end_of_the_loop_waits_for_the_batch_of_an_abandoned_put(linked, label):
+    region = linked.region(label, protocol="raft").at(0)
+    for node in (1, 2):
+        linked.links.delay(0, node, 20)
+
+    async def main():
+        return asyncio.create_task(region.put_async("a", 1))
+
+    assert asyncio.run(main()).cancelled()
+    assert region.get("a", consistency="sequential") == 1
+
+
+@pytest.mark.parametrize("home_lags", [False, True])
+@pytest.mark.parametrize("level", ["sequential", "causal", "eventual"])
+def test_strong_calls_in_a_partition_delay_no_weak_write(linked, label, level, home_lags):
+    region = linked.region(label, consistency=level).at(0)
+    linked.links.partition([0, 1], [2])
+    if home_lags and level != "sequential":
+        region.at(2)["unseen"] = 1
+    keys = range(2 * THREADS)
+
+    async def main():
+        puts = await start_waiting(*(region.put_async(k, 0, consistency="strong") for k in keys))
+        puts.cancel()
+        await asyncio.gather(puts, return_exceptions=True)
+        waiting = await start_waiting(region.put_async("waiting", 1, consistency="strong"))
+        for key in keys:
+            await region.put_async(key, 1)
+        with pytest.raises(dsm.ReplicaBehindError):
+            await region.put_async("brief", 1, timeout=0.05, consistency="strong")
+        assert not waiting.done()
+        linked.links.heal()
+        await waiting
+
+    asyncio.run(main())
+    eventually(lambda: not region._get_threads()._active_count, "the abandoned calls have ended")
+    assert region.at(2).get_many(keys, consistency="strong") == [1] * len(keys)
+
+
+def test_lagging_session_delays_no_other_handle_and_no_timeout(linked, label):
+    region = linked.region(label, consistency="causal").at(2)
+    linked.links.partition([0, 1], [2])
+    with linked.session(home=0) as session:
+        session.region(label)["a"] = 1
+
+    async def main(lagging):
+        puts = await start_waiting(*(lagging.put_async(key, 1) for key in range(2 * THREADS)))
+        await region.put_async(0, 0)
+        await region.delete_async(0)
+        with pytest.raises(dsm.WaitTimeoutError):
+            await lagging.wait_async("a", timeout=0.01)
+        linked.links.heal()
+        await asyncio.gather(puts, lagging.delete_async(1))
+        assert lagging.get_many([0, 1]) == [1, None]
+
+    with linked.session(home=2, after=session.token()) as moved:
+        asyncio.run(main(moved.region(label)))
+
+
+@pytest.mark.parametrize("line", [None, "key"])
+def test_only_an_explicit_timeout_includes_a_queue_that_moves(monkeypatch, line):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(call_threads, "time", clock)
+    monkeypatch.setattr(call_threads, "THREADS", 1)
+    limit, permits = 1 / 64, threading.Semaphore(0)
+    threads = CallThreads("test", limit, dsm.LockTimeoutError)
+
+    def submit(timeout=None):
+        return threads.submit(lambda _: permits.acquire(timeout=TIMEOUT_S), timeout, [line])
+
+    async def main():
+        *served, stuck, last = [submit() for _ in range(8)]
+        explicit = submit(limit)
+        for call in served:
+            clock.now += limit / 2
+            permits.release()
+            await call
+        with pytest.raises(dsm.LockTimeoutError):
+            await explicit
+        assert not last.done()
+        clock.now += limit
+        with pytest.raises(dsm.LockTimeoutError):
+            await last
+        permits.release()
+        await stuck
+
+    asyncio.run(main())
+    threads.close()
 
 
 def test_loader_of_a_cache_never_runs_in_the_loop(nodeless):

@@ -84,7 +84,7 @@ cdef class _LoggedWrite:
     cdef object key
 
     def __call__(self, timeout):
-        self.region.submit_with_retries(&self.record, self.key, timeout)
+        return self.region.submit_with_retries(&self.record, self.key, timeout)
 
 
 cdef object refuse_wait(ReplicaCore region, const dsm_op *record, object key):
