@@ -29,7 +29,7 @@ from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
 from dsm_native.cache.settings import CacheSettings, check_cache_name, optional_seconds
-from dsm_native.exceptions import KeyTypeError, UsageError
+from dsm_native.exceptions import ClusterNotFoundError, KeyTypeError, UsageError
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
@@ -60,9 +60,23 @@ class _Place:
 
     def open(self) -> Cache[str, Any]:
         if self.cache is None or self.cache._handle.closed:
-            cluster = attached.only(self.cluster, f"memoize({self.name!r})")
-            self.cache = open_cache(cluster._handle, self.name, self.settings)
+            self.cache = open_cache(self._find_cluster()._handle, self.name, self.settings)
         return self.cache
+
+    def _find_cluster(self) -> ClusterLike:
+        """Attach to a named cluster that this process has not opened, as a worker must."""
+        try:
+            return attached.only(self.cluster, f"memoize({self.name!r})")
+        except UsageError:
+            if self.cluster is None:
+                raise
+        try:
+            return attached.keep(attached.reattach(self.cluster))
+        except ClusterNotFoundError as error:
+            raise UsageError(
+                f"memoize({self.name!r}) cannot use cluster {self.cluster!r}: it is not running "
+                f"on this host; call dsm.open({self.cluster!r}) first"
+            ) from error
 
 
 class _ByValue(pickle.Pickler):
@@ -234,7 +248,8 @@ def memoize(
         live: Whether each process returns the same object until the result changes.
         key: Called with the function's arguments. Its result identifies the call in their place,
             so it can leave out arguments such as a connection.
-        cluster: The cluster or its name, if the process has several open.
+        cluster: The cluster or its name. A process that has not opened it, such as a spawned
+            worker, attaches at the first call. Defaults to the only open cluster.
 
     Raises:
         UsageError: If a setting is invalid, or the function is a lambda or has no name.

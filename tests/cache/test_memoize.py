@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import subprocess
+import sys
 import time
 from contextlib import ExitStack
 from fractions import Fraction
@@ -12,7 +14,7 @@ import hypothesis
 import pytest
 from children import Child
 from hypothesis import strategies as st
-from processes import eventually, expect_line, run, started
+from processes import environment, eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.caches.cache import call_key
@@ -324,3 +326,50 @@ def test_a_process_local_result_expires():
 
     first = [number(1) for _ in range(3)][-1]
     eventually(lambda: number(1) > first, "it is computed again")
+
+
+WORKERS_SCRIPT = """
+import os, sys
+import dsm_native as dsm
+import dsm_native.mp as mp
+
+@dsm.memoize("pids", cluster={name!r})
+def find_pid(number):
+    return os.getpid()
+
+def map_in_workers():
+    if sys.argv[1] == "joblib":
+        from joblib import Parallel, delayed
+        return Parallel(2)(map(delayed(find_pid), range(4)))
+    with mp.get_context(sys.argv[1]).Pool(2) as pool:
+        return pool.map(find_pid, range(4))
+
+if __name__ == "__main__":
+    for start in (lambda name: dsm.Cluster(nodes=1, name=name), dsm.open):
+        with start({name!r}):  # joblib's workers outlive the first cluster
+            pids = map_in_workers()
+            assert os.getpid() not in pids
+            assert [*map(find_pid, range(4))] == pids
+"""
+
+
+@pytest.mark.parametrize("workers", ["forkserver", "joblib"])
+def test_workers_that_are_not_forked_attach_to_the_named_cluster(workers, name, tmp_path):
+    (script := tmp_path / "script.py").write_text(WORKERS_SCRIPT.format(name=name))
+    command = [sys.executable, script, workers]
+    ran = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=100)
+    assert (ran.returncode, ran.stderr) == (0, "")
+
+
+def test_named_cluster_that_is_not_running_is_not_started(name):
+    with pytest.raises(dsm.UsageError, match="it is not running"):
+        dsm.memoize("results", cluster=name)(abs)(-1)
+
+
+def test_equal_tensors_share_a_result_only_through_a_key(nodeless):
+    torch = pytest.importorskip("torch")
+    tensors = torch.ones(3), torch.ones(3)
+    for count, key in (2, None), (1, lambda tensor: tensor.numpy()):
+        length = dsm.memoize(f"lengths{count}", key=key, cluster=nodeless)(len)
+        assert [*map(length, tensors)] == [3, 3]
+        assert length.cache_info().currsize == count
