@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import copyreg
 import io
+import pickle
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Iterable
 from copy import deepcopy
-from types import FunctionType, ModuleType
+from itertools import islice
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
@@ -36,6 +38,7 @@ from dsm_native.exceptions import SystemCallError
 LARGE_ITEMS_MIN = 1000
 
 _ATTEMPTS_MAX = 100
+_MEASURED_OBJECTS_MAX = 20_000
 _VIEWED_TYPES = CONTAINER_TYPES - {tuple}
 _WRITABLE_TYPES = _VIEWED_TYPES - {frozenset}
 _SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
@@ -228,10 +231,7 @@ class _Pickler(Splitter):
         return None
 
     def reducer_override(self, value: Any) -> Any:
-        kind = type(value)
-        if kind not in CONTAINER_TYPES and not issubclass(
-            kind, type | FunctionType | ModuleType | View
-        ):
+        if _is_instance(value):
             self.selector.scan_instance(value)
             if self.selector.is_excluded(value):
                 return self._reduce_privately(value)
@@ -257,6 +257,34 @@ class _Unpickler(Joiner):
 
     def persistent_load(self, key: int) -> Any:
         return self.containers[key]
+
+
+def measure_containers(value: Any) -> int:
+    """Estimate the bytes of a value's pickle that would become views.
+
+    This calls no pickling method of a mutable instance, and limits its search to the nearest ones.
+    """
+    selector, scanned = _Selector(AttributeFreezer((), None)), 0
+    lengths: list[int] = []
+    sink = SimpleNamespace(write=lambda data: lengths.append(len(data)))
+    try:
+        selector.scan(value, None, is_private=False)
+        while found := [*islice(selector.visited.values(), scanned, _MEASURED_OBJECTS_MAX)]:
+            scanned += len(found)
+            for item in filter(_is_instance, found):
+                selector.scan_instance(item)
+        containers = [selector.visited[key, False] for key in selector.selected]
+        pickle.Pickler(sink, 5, buffer_callback=lambda _: None).dump(containers)
+    except Exception:  # only the text of a warning depends on the result
+        return 0
+    return sum(lengths)
+
+
+def _is_instance(value: Any) -> bool:
+    kind = type(value)
+    return kind not in CONTAINER_TYPES and not issubclass(
+        kind, type | FunctionType | ModuleType | View
+    )
 
 
 def _find_refused_view(pickler: _Pickler, views: dict[int, View]) -> int | None:

@@ -15,17 +15,18 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from dsm_native._base.log import warn
 from dsm_native._frozen.build_files import BuildFile
+from dsm_native._frozen.copies import Sizes, find_base, import_warnings
 from dsm_native._native import containers, upstream
 from dsm_native._native.frozen.frozen import View
-from dsm_native.arrays.memory_files import ALIGNMENT, allocate
+from dsm_native.arrays.memory_files import ALIGNMENT, allocate, find_extent
 from dsm_native.arrays.shared_views import extend_process_start, set_attributes, view_read_only
 from dsm_native.exceptions import NestingTooDeepError, SystemCallError, ValueTypeError
 
-COPIED_BYTES_WARNING = 1 << 20
+MODEL_REMEDY = "load such a model before the workers fork, or run it in one actor"
 
-Owners = list[tuple[Any, int]]  # a weak reference to the owner of each array, and its size
+# For each array: a weak reference to its owner, its size, and one to its source if it was moved.
+Owners = list[tuple[Any, int, Any]]
 
 
 def prepare(value: Any) -> Any:
@@ -106,27 +107,42 @@ def freeze_object(
         raise
     except Exception as error:
         kind = NestingTooDeepError if isinstance(error, RecursionError) else ValueTypeError
-        remedy = "use FrozenList for a stream" if hasattr(value, "__next__") else "freeze its data"
+        remedy = f"freeze its data, or {MODEL_REMEDY}"
+        if hasattr(value, "__next__"):
+            remedy = "use FrozenList for a stream"
         raise kind(
             f"cannot freeze the {name}: it cannot be pickled with read-only arrays ({error}); "
             f"{remedy}"
         ) from error
-    result, private_bytes, moved, image_bytes = copy
     # Some objects copy the arrays from which they are unpickled, as scikit-learn's trees do.
-    shared_bytes = sum(size for owner, size in moved if owner() is not None)
-    private_bytes += sum(size for _, size in moved) - shared_bytes
-    shared_bytes += image_bytes
-    if private_bytes > max(shared_bytes, COPIED_BYTES_WARNING):
-        remedy = "pass attributes=True to share its dicts, lists and sets"
-        if copy_with_views:
-            remedy = "store its data in large dicts, lists or sets without mutable instances"
-        warn(
-            "freeze() shares only %.1f of the %.1f MB of this %s, and each process copies the "
-            "rest; %s, and avoid the dtype object",
-            shared_bytes / 1e6, (shared_bytes + private_bytes) / 1e6, name, remedy,
-            once=("mostly private", type(value), remedy),
-        )  # fmt: skip
-    return result
+    copied = sum(size for owner, size, _ in copy.moved if owner() is None)
+    shared = sum(size for _, size, _ in copy.moved) - copied + copy.image_bytes
+    if (sizes := Sizes(shared, copy.pickled_bytes, copied)).is_mostly_private():
+        import_warnings().warn_of_frozen(value, sizes, copy_with_views is not None)
+    else:
+        _check_pickling(copy, sizes)
+    return copy.value
+
+
+def _check_pickling(copy: Copy, sizes: Sizes) -> None:
+    """Report an object that copies its arrays whenever it is pickled, as SciPy's KD-tree does."""
+
+    def resize(copied: int) -> Sizes:
+        return Sizes(max(sizes.shared + sizes.copied - copied, 0), sizes.pickled, copied)
+
+    # A source that no longer exists was created for the pickle, but perhaps only for the first.
+    temporary = sum(size for _, size, source in copy.moved if source and source() is None)
+    if not resize(temporary).is_mostly_private():
+        return
+    splitter = Splitter(io.BytesIO())
+    try:
+        splitter.dump(copy.value)
+    except Exception:  # forked workers need no pickle
+        return
+    arrays = [splitter.parts[index] for index in splitter.arrays]
+    sent = resize(sum(it.nbytes for it in arrays if find_extent(it.ctypes.data) is None))
+    if sent.is_mostly_private():
+        import_warnings().warn_of_pickling(copy.value, sent)
 
 
 def copy_object(value: Any, *, moves_arrays: bool, draft: BuildFile | None = None) -> Copy:
@@ -149,7 +165,7 @@ def _protect_arrays(splitter: Splitter, draft: BuildFile) -> Owners:
         elements = source.ravel(order).view("u1") if source.nbytes else b"\0"
         base = numpy.frombuffer(memoryview(elements).toreadonly(), "u1")
         splitter.parts[index] = numpy.ndarray(source.shape, source.dtype, base, order=order)
-        owners.append((weakref.ref(base), source.nbytes))
+        owners.append((weakref.ref(base), source.nbytes, None))
     if splitter.buffers:
         file, places, end = draft.create_scratch(), [], 0
         for buffer in splitter.buffers:
@@ -158,7 +174,7 @@ def _protect_arrays(splitter: Splitter, draft: BuildFile) -> Owners:
             end += len(data) + -len(data) % ALIGNMENT
         extent = file.map_extent(end or 1)
         splitter.buffers[:] = [extent.view(*place).toreadonly() for place in places]
-        owners.append((weakref.ref(extent), end))
+        owners.append((weakref.ref(extent), end, None))
     return owners
 
 
@@ -182,13 +198,13 @@ def move_arrays(splitter: Splitter, draft: BuildFile | None) -> Owners:
         numpy.ndarray(source.shape, source.dtype, *layout)[...] = source
         base = view_read_only(extent)
         parts[index] = numpy.ndarray(source.shape, source.dtype, base, *layout[1:])
-        moved.append((weakref.ref(base), source.nbytes))
+        moved.append((weakref.ref(base), source.nbytes, weakref.ref(find_base(source))))
         offset += source.nbytes + -source.nbytes % ALIGNMENT
     for index, size in enumerate(sizes[len(splitter.arrays) :]):
         target = extent.view(offset, size)
         target[:] = buffers[index].raw()
         buffers[index] = target.toreadonly()
-        moved.append((weakref.ref(extent), size))
+        moved.append((weakref.ref(extent), size, None))
         offset += size + -size % ALIGNMENT
     extent.mark_frozen()
     return moved

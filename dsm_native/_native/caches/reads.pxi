@@ -234,8 +234,11 @@ cdef class CacheReader(CacheState):
         handle_ready(self.handle)
         self.count_hit(entry.parsed.trailer.ticket)
 
-    def _view(self, key):
-        """Return a large fresh value in place, or the missing marker if it must be copied."""
+    def _view(self, key, copy=MISSING):
+        """Return a large fresh value in place, or the missing marker if it must be copied.
+
+        A caller that has read a `copy` passes it, for a warning if the value has no buffers.
+        """
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef dsm_read found
@@ -254,18 +257,28 @@ cdef class CacheReader(CacheState):
             return MISSING
         pinned = PinnedBuffer.of(self.handle.cluster, &found)
         handle_ready(self.handle)
-        if (not dsm_entry_parse(found.header.codec, dsm_read_value(call.space, &found),
-                                found.header.value_bytes, &parsed)
-                or not has_view(parsed.trailer.codec)
-                or (parsed.trailer.codec == CODEC_PICKLE_BUFFERS
-                    and not pickle_is_intact(parsed.value, parsed.value_bytes))
+        if not dsm_entry_parse(found.header.codec, dsm_read_value(call.space, &found),
+                               found.header.value_bytes, &parsed):
+            return MISSING
+        if not has_view(parsed.trailer.codec):
+            if copy is not MISSING and parsed.value_bytes > MEASURED_BYTES_MIN:
+                resolve("copies").check_copied_view(copy, parsed.value_bytes)
+            return MISSING
+        if ((parsed.trailer.codec == CODEC_PICKLE_BUFFERS
+             and not pickle_is_intact(parsed.value, parsed.value_bytes))
                 or self.classify(&parsed.trailer) != HIT):
             return MISSING
         window = memoryview(pinned)[:parsed.value_bytes]
         if parsed.trailer.codec == CODEC_BYTES:
             return window
-        value = decode_object(parsed.trailer.codec, window)
-        return value[1] if parsed.trailer.flags & DSM_ENTRY_WRAPPED else value
+        cdef bint is_wrapped = parsed.trailer.flags & DSM_ENTRY_WRAPPED != 0
+        value = NotImplemented
+        if (parsed.trailer.codec == CODEC_PICKLE_BUFFERS and len(window) > MEASURED_BYTES_MIN
+                and resolve("copies").claim_check(len(window))):
+            value = resolve("copies").open_measured(*split_parts(window), is_wrapped)
+        if value is NotImplemented:
+            value = decode_object(parsed.trailer.codec, window)
+        return value[1] if is_wrapped else value
 
     # ---- the process-local cache --------------------------------------------------------------
 

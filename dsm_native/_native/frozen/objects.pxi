@@ -7,6 +7,7 @@ cdef enum:
     SHARED_BUFFER_BYTES_MIN = 128
     SHARED_ARRAY_BYTES_MIN = 1 << 16  # for an array outside an instance
     COPIED_BYTES_WARNING = 1 << 18
+    MEASURED_BYTES_MIN = 1 << 20
     REPEATED_BYTES_WARNING = 1 << 12  # per instance
     PICKLED_BYTES_CHECKED = 1 << 23
     STREAMED_BUFFERS_MAX = 1 << 16  # that a stream to a file remembers
@@ -37,7 +38,8 @@ cdef class ObjectWriter:
     cdef dict sources  # offset -> the view that keeps that address valid
     cdef object previous  # the last instance with a long pickle
     cdef uint64_t previous_bytes, pickled_bytes, checked_bytes
-    cdef bint has_pickles
+    cdef set measured  # the type of each large instance, and the magnitudes of its sizes
+    cdef bint has_pickles, is_streamed
 
     def __init__(self, Scratch out):
         self.out, self.offsets, self.repeats, self.sources = out, WordMap(), {}, {}
@@ -54,11 +56,24 @@ cdef class ObjectWriter:
         cdef bytes head = get_head(parts, codec)
         if codec == CODEC_ARRAY:
             return self.write_array(value, head, memoryview(parts[1]))
-        if len(head) > COPIED_BYTES_WARNING:
-            resolve("frozen_images").warn_decoded(type(value))
-        elif len(head) > REPEATED_BYTES_WARNING:
+        cdef list buffers = parts[3::2]  # the others are padding
+        cdef Py_ssize_t length = len(head)
+        for view in buffers:
+            length += len(view)
+        if len(head) > COPIED_BYTES_WARNING or length > MEASURED_BYTES_MIN:
+            self.check_copies(value, head, buffers, length)
+        if REPEATED_BYTES_WARNING < len(head) <= COPIED_BYTES_WARNING:
             self.check_repetition(value, len(head))
-        return self.write_pickle(head, len(head), parts[3::2])  # the others are padding
+        return self.write_pickle(head, len(head), buffers)
+
+    cdef int check_copies(self, object value, bytes head, list buffers, object length) except -1:
+        key = type(value), length.bit_length(), (<object>len(head)).bit_length()
+        if self.measured is None:
+            self.measured = set()
+        if key not in self.measured:
+            self.measured.add(key)
+            resolve("copies").check_item(value, head, buffers, self.is_streamed)
+        return 0
 
     cdef uint64_t copy(self, Image image, uint64_t word) except 0:
         cdef StoredObject stored

@@ -349,6 +349,8 @@ cdef class Writer:
     cdef uint64_t write_sequence(self, object items, unsigned tag, bint is_stream) except 0:
         cdef uint64_t mark = self.stack.used, index = 0
         cdef SpilledRow spilled = None
+        if is_stream:
+            self.objects.is_streamed = True
         try:
             for item in items:
                 self.stack.push(self.write(item))
@@ -509,6 +511,7 @@ cdef class Writer:
         cdef Image written = Image.__new__(Image)
         cdef SpilledTable spilled = None
         cdef uint64_t index, word
+        self.objects.is_streamed = True
         for item in items:
             self.position += 1
             try:

@@ -24,7 +24,7 @@ from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.replication.group cimport DSM_CODEC_ABSENT
-from dsm_native._native.values.pickles cimport pickle_is_intact, unpickled
+from dsm_native._native.values.pickles cimport pickle_is_intact, split_parts, unpickled
 from dsm_native._native.values.record_codec cimport decode_record, is_record
 from dsm_native._native.values.view cimport PinnedBuffer
 from libc.string cimport memcpy
@@ -32,8 +32,12 @@ from libc.string cimport memcpy
 import warnings
 from types import MethodDescriptorType
 
+from dsm_native._native.hooks import resolve
 from dsm_native._native.parsing import parse_choice
 from dsm_native.exceptions import KeyTypeError
+
+cdef enum:
+    MEASURED_BYTES_MIN = 1 << 20  # `view` reports a larger value that it mostly copies
 
 
 cdef extern from "Python.h":
@@ -465,6 +469,12 @@ cdef class RegionReader:
             length = <uint64_t>window.shape[0]
             codec = strip_stamp(codec, &window[0], &length, &version)
             buffer = memoryview(buffer)[:length]
+        if codec == CODEC_PICKLE_BUFFERS and self.allow_pickle:
+            buffer = memoryview(buffer)
+            if len(buffer) > MEASURED_BYTES_MIN and resolve("copies").claim_check(len(buffer)):
+                value = resolve("copies").open_measured(*split_parts(buffer))
+                if value is not NotImplemented:
+                    return value
         return memoryview(buffer) if codec == CODEC_BYTES else self.decode(codec, buffer)
 
     def view(self, key, *, consistency=None):
@@ -481,7 +491,8 @@ cdef class RegionReader:
 
         Returns:
             A memoryview for `bytes`. An array, a data frame or another object that pickles with
-            buffers uses the shared buffers. Any other value is returned as by `get`.
+            buffers uses the shared buffers. Any other value is returned as by `get`. A warning is
+            logged if most of a large value is copied.
 
         Raises:
             KeyNotFoundError: If the key is absent.
@@ -507,9 +518,11 @@ cdef class RegionReader:
                 raise fault_error(status, &call.fault, key, 0)
             if not has_view(found.header.codec):
                 value = self.fetch_long(&encoded, key, &version)
-                if value is not MISSING:
-                    return value
-                continue
+                if value is MISSING:
+                    continue
+                if found.header.value_bytes > MEASURED_BYTES_MIN:
+                    resolve("copies").check_copied_view(value, found.header.value_bytes)
+                return value
             status = DSM_TOO_MANY
             if found.header.flags & DSM_OBJECT_ALIGNED and found.header.value_bytes > SMALL_BYTES:
                 status = dsm_read_pin(&call, &found)
