@@ -17,8 +17,8 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Iterable
 from copy import deepcopy
-from itertools import islice
-from types import FunctionType, ModuleType, SimpleNamespace
+from itertools import chain, islice
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
@@ -38,7 +38,8 @@ from dsm_native.exceptions import SystemCallError
 LARGE_ITEMS_MIN = 1000
 
 _ATTEMPTS_MAX = 100
-_MEASURED_OBJECTS_MAX = 20_000
+_MEASURED_OBJECTS_MAX = 5000
+_SAMPLED_ITEMS = 200
 _VIEWED_TYPES = CONTAINER_TYPES - {tuple}
 _WRITABLE_TYPES = _VIEWED_TYPES - {frozenset}
 _SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
@@ -264,20 +265,35 @@ def measure_containers(value: Any) -> int:
 
     This calls no pickling method of a mutable instance, and limits its search to the nearest ones.
     """
-    selector, scanned = _Selector(AttributeFreezer((), None)), 0
-    lengths: list[int] = []
-    sink = SimpleNamespace(write=lambda data: lengths.append(len(data)))
-    try:
-        selector.scan(value, None, is_private=False)
-        while found := [*islice(selector.visited.values(), scanned, _MEASURED_OBJECTS_MAX)]:
-            scanned += len(found)
-            for item in filter(_is_instance, found):
-                selector.scan_instance(item)
-        containers = [selector.visited[key, False] for key in selector.selected]
-        pickle.Pickler(sink, 5, buffer_callback=lambda _: None).dump(containers)
-    except Exception:  # only the text of a warning depends on the result
-        return 0
-    return sum(lengths)
+    count_items = _Selector(AttributeFreezer((), None)).count_items
+    found, seen, total = [value], {id(value)}, 0
+    for item in found:
+        if type(item) not in CONTAINER_TYPES:
+            parts = chain(_read_attributes(item).values(), _read_items(item))
+        elif (count := count_items(item)) < 0 or type(item) is tuple:
+            parts = chain(item.values() if hasattr(item, "values") else item)
+        else:
+            total += _estimate_pickle(item) if count >= LARGE_ITEMS_MIN else 0
+            continue
+        for part in islice(parts, min(LARGE_ITEMS_MIN, _MEASURED_OBJECTS_MAX - len(found))):
+            has_parts = type(part) in CONTAINER_TYPES or _is_instance(part)
+            if has_parts and type(part) not in _SCALAR_TYPES and id(part) not in seen:
+                seen.add(id(part))
+                found.append(part)
+    return total
+
+
+def _estimate_pickle(plain: Any, depth: int = 2) -> int:
+    """Extrapolate from some items, because a complete pickle would double the time of a call."""
+    step, total = len(plain) // _SAMPLED_ITEMS or 1, 0
+    sample = []
+    for items in (plain, plain.values()) if hasattr(plain, "values") else (plain,):
+        for item in islice(items, 0, None, step):
+            if depth and type(item) in CONTAINER_TYPES and len(item) >= LARGE_ITEMS_MIN:
+                total += _estimate_pickle(item, depth - 1)
+            else:
+                sample.append(item)
+    return step * (total + len(pickle.dumps(sample, 5, buffer_callback=lambda _: None)))
 
 
 def _is_instance(value: Any) -> bool:

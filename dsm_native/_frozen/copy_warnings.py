@@ -27,7 +27,10 @@ def _is_shared_by_attributes(value: Any, sizes: Sizes) -> bool:
         return False
     results = _searches.setdefault((type(value), sizes.total.bit_length()), [])
     if len(results) < _SEARCHES_MAX:
-        gain = min(measure_containers(value), sizes.pickled)
+        try:
+            gain = min(measure_containers(value), sizes.pickled)
+        except Exception:  # only the text of a warning depends on it
+            gain = 0
         improved = Sizes(sizes.shared + gain, sizes.pickled - gain, sizes.copied)
         results.append(not improved.is_mostly_private())
     return results[-1]

@@ -24,8 +24,9 @@ from dsm_native.arrays.shared_views import extend_process_start, set_attributes,
 from dsm_native.exceptions import NestingTooDeepError, SystemCallError, ValueTypeError
 
 MODEL_REMEDY = "load such a model before the workers fork, or run it in one actor"
+_TRACED_BYTES_MIN = 4096
 
-# For each array: a weak reference to its owner, its size, and one to its source if it was moved.
+# For each array: a weak reference to its owner, its size, and one to the source of a large copy.
 Owners = list[tuple[Any, int, Any]]
 
 
@@ -198,7 +199,8 @@ def move_arrays(splitter: Splitter, draft: BuildFile | None) -> Owners:
         numpy.ndarray(source.shape, source.dtype, *layout)[...] = source
         base = view_read_only(extent)
         parts[index] = numpy.ndarray(source.shape, source.dtype, base, *layout[1:])
-        moved.append((weakref.ref(base), source.nbytes, weakref.ref(find_base(source))))
+        origin = weakref.ref(find_base(source)) if source.nbytes >= _TRACED_BYTES_MIN else None
+        moved.append((weakref.ref(base), source.nbytes, origin))
         offset += source.nbytes + -source.nbytes % ALIGNMENT
     for index, size in enumerate(sizes[len(splitter.arrays) :]):
         target = extent.view(offset, size)
