@@ -15,6 +15,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from dsm_native._base.threads import importing
+from dsm_native._native.hooks import resolve
 from dsm_native._native.values.pickles import reducers
 from dsm_native._typing import Any
 
@@ -91,9 +92,7 @@ def _load(stream: Any, buffers: list[memoryview]) -> tuple[Any, Sizes, set[tuple
 def import_warnings() -> Any:
     """Return copy_warnings.py, which most programs never need."""
     with importing:
-        from dsm_native._frozen import copy_warnings
-
-    return copy_warnings
+        return resolve("copy_warnings")
 
 
 def claim_check(length: int) -> bool:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         "publish_main_names",  # publishes definitions of `__main__` to the nodes
         "frozen_images",  # the module that stores the bytes of frozen containers
         "copies",  # the module that measures how much of a stored object a reader copies
+        "copy_warnings",  # the module that chooses the remedy for such a copy
         "frozen_pickles",  # the module that loads the pickles of frozen files
         "sessions",  # the module that registers the handovers of locks and queues
         "message_class",  # the type of the messages that a user's protocol receives
