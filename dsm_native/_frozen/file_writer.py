@@ -82,8 +82,9 @@ class Contents:
         if options.stream is not None:
             with open_stream(value, options.stream, options.progress) as (items, stream):
                 self._write_image(items, stream, None)
+            self._value: Any = frozen.read_root(frozen.open_image(self._image, True))
             return
-        value = freeze_for(draft, value, options.attributes, options.exclude)
+        value = self._value = freeze_for(draft, value, options.attributes, options.exclude)
         if isinstance(value, frozen.View):
             self._write_image(value, None, _choose_base([value]))
         elif type(value) in _VIEWED_TYPES and not options.attributes:
@@ -129,6 +130,10 @@ class Contents:
         """Return whether the value is a frozen container without items."""
         return self._pickle is None and not frozen.read_root(frozen.open_image(self._image, True))
 
+    def lacks_data(self) -> bool:
+        """Return `lacks_data` of the value."""
+        return lacks_data(self._value)
+
     def finish(self, origin: dict[str, Any]) -> None:
         """Write the other sections, a manifest that includes `origin`, and the header."""
         if has_transformers():
@@ -155,6 +160,16 @@ class Contents:
         self._draft.write(data, start)
         self._end = start + len(data)
         return start, len(data), frozen.hash_bytes(data) if is_hashed else None
+
+
+def lacks_data(value: Any) -> bool:
+    """Return whether a value is None, has the length 0, or is a container of only such values."""
+    try:
+        if isinstance(value, dict | list | tuple):
+            return all(map(lacks_data, value.values() if isinstance(value, dict) else value))
+        return value is None or len(value) == 0
+    except Exception:  # it has no length, or cannot be unpickled
+        return False
 
 
 def _choose_base(views: list[frozen.View]) -> frozen.Image | None:

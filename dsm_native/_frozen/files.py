@@ -50,6 +50,10 @@ class _DeniedFileError(SystemCallError, PermissionError):
     """A file cannot be read, or a directory cannot be written."""
 
 
+class _EmptyBuildError(Exception):
+    """Stops a build whose empty result would replace data."""
+
+
 class _ExplainingErrors:
     """Adds the operation to the errors of system calls in a block."""
 
@@ -373,10 +377,12 @@ class _Request:
 
         from dsm_native._frozen.build_memory import read_private_bytes, release_growth
         from dsm_native._frozen.drafts import claim_draft
-        from dsm_native._frozen.file_writer import write_draft
+        from dsm_native._frozen.file_writer import lacks_data, write_draft
         from dsm_native._frozen.spares import update_spares
 
         def describe(contents: Contents) -> dict[str, Any]:
+            if fallback and contents.lacks_data() and not lacks_data(self._load(fallback[0])):
+                raise _EmptyBuildError
             origin = self._describe_origin(contents, sources, records)
             environments = update_spares(self._location, self._foreign, origin["modules"])
             return origin | {"environments": environments}
@@ -392,17 +398,41 @@ class _Request:
                 return [self._load_fallback(error)]
             if found := self._try_current():  # another process has just finished
                 return found
+            fallback = self._fallback
             self._report_failure()
             with explaining:
                 sources = inspect_sources(self._sources, self._location)
                 records = record_sources(sources)
             bytes_before = read_private_bytes()
-            write_draft(draft, explaining, build(), self.options, describe)
+            try:
+                write_draft(draft, explaining, build(), self.options, describe)
+            except Exception as error:
+                if fallback and (found := self._try_old(*fallback, error)):
+                    return found
+                raise
             with explaining:
                 file = FrozenFile(draft.path, self._path)
                 draft.publish()
         release_growth(bytes_before)
         return [self._load(file)]
+
+    def _try_old(self, file: FrozenFile, change: str, error: Exception) -> list[Any]:
+        """Return a list with the old value after a failed build. It may be the only copy."""
+        if file.manifest["is_suspect"]:
+            return []
+        try:
+            value = self._load(file)
+        except Exception:  # the error of the build says more
+            return []
+        outcome = "gave an empty value"
+        if type(error) is not _EmptyBuildError:
+            outcome = f"raised {type(error).__name__}: {error}"
+        warn(
+            "open_frozen() uses %r although %s, because the new build %s; repair `build`, omit it "
+            "to accept the file, or delete the file", self._path, change, outcome,
+            once=(self._location, change),
+        )  # fmt: skip
+        return [value]
 
     def _load_fallback(self, denial: PermissionError) -> Any:
         """Return the value in a read-only directory, if the contents of its sources are current."""

@@ -29,7 +29,7 @@ def find_moved(home: Move, sources: list[Move]) -> str | None:
     present = {new for _, new in sources}
     trees = tuple(f"{old}/" for old, _ in {_find_shift(*home), *shifts.values()} if old)
     for (old, new), shift in shifts.items():
-        if shift in allowed or all(map(_is_temporary, shift)):
+        if shift in allowed or all(map(_is_temporary, shift)) or _follows_tmpdir(old, new):
             continue
         # Within a copied tree, the old path belongs to the original and proves nothing.
         if old not in present and os.path.exists(old) and not shift[0].startswith(trees):
@@ -44,6 +44,17 @@ def _is_temporary(folder: str) -> bool:
     parent, name = os.path.split(folder)
     roots = "/tmp", "/var/tmp", "/dev/shm", os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
     return parent in roots or (name.startswith("tmp") and len(name) >= len("tmp12345678"))
+
+
+def _follows_tmpdir(old: str, new: str) -> bool:
+    """Return whether a source has the path in `$TMPDIR` that it had in another directory."""
+    folder = os.environ.get("TMPDIR") or "/tmp"
+    return any(
+        f"{new}/".startswith(f"{root}/")
+        and not old.startswith(f"{root}/")
+        and old.endswith(new.removeprefix(root))
+        for root in (os.path.abspath(folder), os.path.realpath(folder))
+    )
 
 
 def _find_shift(old: str, new: str) -> Move:

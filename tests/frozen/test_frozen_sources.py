@@ -119,6 +119,17 @@ def test_source_in_a_new_temporary_folder_is_compared_by_content(options):
     assert builds == [True, False, True]
 
 
+@pytest.mark.parametrize("pattern", ["../scratch/job.%d", "../scratch/%d/tmp"])
+def test_source_in_the_tmpdir_of_each_job_counts_by_its_place_there(pattern, monkeypatch):
+    builds = []
+    for job, name in enumerate(["ham/a", "ham/a", "spam/a", "spam/a"]):
+        monkeypatch.setenv("TMPDIR", folder := os.path.abspath(pattern % job))
+        write(source := f"{folder}/{name}")
+        builds.append(is_built([source, "data/ham/0.txt"]))
+        shutil.rmtree("../scratch")
+    assert builds == [True, False, True, False]
+
+
 def test_two_installed_copies_of_a_source_share_one_file():
     for name in "ab":
         write(f"venv_{name}/rows.csv")
@@ -335,6 +346,32 @@ def test_read_only_file_serves_after_an_upgrade(monkeypatch, caplog):
     deny_drafts(monkeypatch)
     assert not is_word_built()
     assert "base.py" in caplog.text
+
+
+@pytest.mark.usefixtures("library")
+@pytest.mark.parametrize("stream", [None, list])
+@pytest.mark.parametrize("build", [list, lambda: os.listdir("raw"), lambda: ([], np.zeros(0))])
+def test_failed_or_empty_build_after_an_upgrade_leaves_the_old_file(build, stream, caplog):
+    is_word_built(lambda word: [word], stream=stream)
+    install(base="pass  # a comment")
+    forget_library()
+    for _ in range(2):
+        words = dsm.open_frozen("table.frozen", build=build, stream=stream, allow_pickle=True)
+        assert words[0].text == "a"
+    assert ["base.py" in message for message in caplog.messages] == [True]
+    assert is_word_built(lambda word: [word], stream=stream)
+
+
+def test_empty_build_replaces_data_after_an_edit_but_not_after_a_move():
+    is_built("data")
+    CHANGES["move"]()
+    assert dsm.open_frozen("table.frozen", build=list, sources="data") == [1]
+    write("data/ham/0.txt", "x")
+    with pytest.raises(ZeroDivisionError):
+        is_built("data", create=lambda: 1 / 0)
+    assert dsm.open_frozen("table.frozen", build=list, sources="data") == []
+    CHANGES["relabel"]()
+    assert [is_built("data", create=list), is_built("data")] == [True, False]
 
 
 @pytest.mark.usefixtures("library")
