@@ -5,7 +5,6 @@ Ours also lock bytes of the directory itself. The kernel releases all of these l
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import os
 from collections.abc import Callable
@@ -21,18 +20,29 @@ def run_unless_backup(path: str, action: Callable[[], None]) -> bool:
 
     The result is also False for a moment while one of our processes takes or releases the lock.
     """
-    with contextlib.ExitStack() as releasing:  # explicitly: a forked child shares the descriptors
-        with contextlib.suppress(OSError):  # not every file system has these locks
-            releasing.callback(os.close, folder := os.open(path, os.O_DIRECTORY))
-            releasing.callback(os.close, lock := os.open("lock", os.O_RDWR, dir_fd=folder))
+    folder = lock = -1  # context managers would cost more than the system calls
+    is_held = is_marked = False
+    try:
+        try:
+            folder = os.open(path, os.O_DIRECTORY)
+            lock = os.open("lock", os.O_RDWR, dir_fd=folder)
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                is_held = True
+                file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, WRITER, 2)
+                is_marked = True
             except BlockingIOError:
                 if not is_locked(folder, HOLDER):
                     return False
-            else:
-                releasing.callback(fcntl.flock, lock, fcntl.LOCK_UN)
-                file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, WRITER, 2)
-                releasing.callback(file_lock, folder, F_OFD_SETLK, fcntl.F_UNLCK, WRITER, 2)
+        except OSError:  # not every file system has these locks
+            pass
         action()
-    return True
+        return True
+    finally:  # closing releases no lock if a forked child shares the descriptor
+        if is_marked:
+            file_lock(folder, F_OFD_SETLK, fcntl.F_UNLCK, WRITER, 2)
+        if is_held:
+            fcntl.flock(lock, fcntl.LOCK_UN)
+        for descriptor in lock, folder:
+            if descriptor >= 0:
+                os.close(descriptor)
