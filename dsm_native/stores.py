@@ -14,6 +14,7 @@ import weakref
 from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import Any
 
+from dsm_native._base.sqlite_scan import Scan, detach_scans
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.reload import key_of
@@ -73,6 +74,9 @@ class SQLite(_Store):
     may use the table, forked ones too. The database is switched to a write-ahead log, so that a
     writer does not block readers.
 
+    A loop sees the table as it was at its start, and runs in level memory. If the process writes to
+    the file or forks during a long loop, the remaining rows are copied to a temporary file.
+
     Args:
         path: The database file.
         table: The name of the table.
@@ -101,15 +105,35 @@ class SQLite(_Store):
             cursor = connection.execute(statement.format(table=self._name), values)
             return cursor.fetchall(), cursor.rowcount
 
+    def _write(self, statement: str, values: tuple[Any, ...] = ()) -> int:
+        detach_scans(self.path)
+        return self._run(statement, values)[1]
+
+    def _scan(self, columns: str) -> Scan:
+        cursor = self._take_connection().execute(f"SELECT {columns} FROM {self._name} ORDER BY key")
+        return Scan(self.path, cursor, self._release)
+
+    def _take_connection(self) -> sqlite3.Connection:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return self._connect()
+
+    def _release(self, connection: sqlite3.Connection) -> None:
+        self._idle.append(connection)
+
     @contextlib.contextmanager
     def _connection(self) -> Iterator[sqlite3.Connection]:
-        try:
-            connection = self._idle.pop()
-        except IndexError:
-            connection = self._connect()
-        with connection:  # commits or rolls back
+        with self._take_connection() as connection:  # commits or rolls back
             yield connection
-        self._idle.append(connection)
+        self._release(connection)
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        detach_scans(self.path)
+        with self._connection() as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            yield connection
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(
@@ -118,9 +142,10 @@ class SQLite(_Store):
         try:
             self._check_columns(connection)
             self._enable_log(connection)
+            # WITHOUT ROWID would put the values into the index, where each lookup reads several.
             connection.execute(
                 f"CREATE TABLE IF NOT EXISTS {self._name} "
-                "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
+                "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL)"
             )
         except BaseException:
             connection.close()
@@ -157,43 +182,41 @@ class SQLite(_Store):
         return pickle.loads(value) if pickled else value
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        self._run(_REPLACE, (_key(key), *_value(value)))
+        self._write(_REPLACE, (_key(key), *_value(value)))
 
     def __delitem__(self, key: Any) -> None:
-        if not self._run("DELETE FROM {table} WHERE key = ?", (_key(key),))[1]:
+        if not self._write("DELETE FROM {table} WHERE key = ?", (_key(key),)):
             raise KeyError(key)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store all items in one transaction."""
         pairs = itertools.chain(iterate_pairs(other), more.items())
         rows = [(_key(key), *_value(value)) for key, value in pairs]
-        with self._connection() as connection:
-            connection.execute("BEGIN IMMEDIATE")
+        with self._transaction() as connection:
             connection.executemany(_REPLACE.format(table=self._name), rows)
 
     def clear(self) -> None:
         """Delete all rows in one transaction."""
-        self._run("DELETE FROM {table}")
+        self._write("DELETE FROM {table}")
 
     def popitem(self) -> tuple[Any, Any]:
         """Remove and return any (key, value) pair. Raises KeyError if the table is empty."""
-        with self._connection() as connection:
-            connection.execute("BEGIN IMMEDIATE")
-            query = f"SELECT key, value, pickled FROM {self._name} LIMIT 1"
+        with self._transaction() as connection:
+            query = f"SELECT key, value, pickled FROM {self._name} ORDER BY key LIMIT 1"
             for key, value, pickled in connection.execute(query).fetchall():
                 connection.execute(f"DELETE FROM {self._name} WHERE key = ?", (key,))
                 return _decode_key(key), pickle.loads(value) if pickled else value
         raise KeyError(f"table {self.table!r} is empty")
 
     def _pairs(self) -> Iterator[tuple[Any, Any]]:
-        for key, value, pickled in self._run("SELECT key, value, pickled FROM {table}")[0]:
+        for key, value, pickled in self._scan("key, value, pickled"):
             yield _decode_key(key), pickle.loads(value) if pickled else value
 
     def __contains__(self, key: object) -> bool:
         return bool(self._run("SELECT 1 FROM {table} WHERE key = ?", (_key(key),))[0])
 
     def __iter__(self) -> Iterator[Any]:
-        return (_decode_key(key) for (key,) in self._run("SELECT key FROM {table}")[0])
+        return (_decode_key(key) for (key,) in self._scan("key"))
 
     def __bool__(self) -> bool:
         return bool(self._run("SELECT 1 FROM {table} LIMIT 1")[0])
@@ -219,6 +242,7 @@ def _disconnect() -> None:
 
 
 os.register_at_fork(before=_disconnect, after_in_child=_disconnect)
+os.register_at_fork(before=detach_scans)  # this runs first, and makes their connections idle
 
 
 def _open(path: str, table: str, timeout: float) -> SQLite:

@@ -1,0 +1,83 @@
+"""An SQLite store reads only what a call needs, and a loop sees one state in the order of keys."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import random
+import sqlite3
+import tracemalloc
+from unittest import mock
+
+import psutil
+import pytest
+from children import Child
+
+import dsm_native as dsm
+from dsm_native._base import sqlite_scan
+
+FORMER = "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
+
+
+def query(path, statement):
+    with contextlib.closing(sqlite3.connect(path, timeout=0)) as connection:
+        return connection.execute(statement).fetchall()
+
+
+def has_reader(store):
+    return query(store.path, "PRAGMA wal_checkpoint(TRUNCATE)")[0][0]
+
+
+@pytest.fixture(params=["new", "former"])
+def store(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(sqlite_scan, "BATCH_BYTES", 1000)
+    if request.param == "former":
+        query(tmp_path / "db", f"CREATE TABLE objects {FORMER}")
+    return dsm.stores.SQLite(tmp_path / "db")
+
+
+def test_lookups_read_no_values(tmp_path):
+    (store := dsm.stores.SQLite(tmp_path / "db")).update(dict.fromkeys(range(40), bytes(500_000)))
+    before = psutil.Process().io_counters().read_chars
+    assert all(key in store for key in range(40))
+    assert psutil.Process().io_counters().read_chars - before < 5_000_000
+
+
+def test_items_come_in_the_order_of_their_keys(store):
+    keys = [*range(-50, 50), "a", "b", (1, 2), b"z"]
+    store.update((key, key) for key in random.Random(1).sample(keys, len(keys)))
+    assert list(store) == list(store.values()) == keys
+    assert store.popitem() == (-50, -50)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_loop_runs_in_level_memory(store, writes):
+    store.update(dict.fromkeys(range(100), bytes(100_000)))
+    total = 0
+    tracemalloc.start()
+    try:
+        for key, value in store.items():
+            total += len(value)
+            if writes:
+                store[key + 1] = b""
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert (total, peak < 3_000_000) == (10_000_000, True)
+
+
+@pytest.mark.parametrize("event", ["write", "full disk", "fork", "break"])
+def test_unfinished_loop_retains_its_rows_but_no_transaction(store, monkeypatch, event):
+    store.update((key, [key]) for key in range(200))
+    values, rest = iter(store.values()), [[key] for key in range(1, 200)]
+    assert (next(values), has_reader(store)) == ([0], True)
+    if event == "full disk":
+        monkeypatch.setattr("os.pwrite", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    if event == "fork":
+        with Child(lambda send: send(list(values))) as child:
+            assert child.receive() == rest
+    elif event == "break":
+        values = rest
+    else:
+        store.clear()
+    assert (has_reader(store), list(values)) == (False, rest)
