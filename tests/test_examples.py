@@ -29,6 +29,7 @@ PROOFS = {
         r"changed source: builds: 1, answer: .*'price': 6.*",
     ],
     "frozen_stream": [r"200,000 papers; the oldest citation goes back 47 years"],
+    "resume_map": [r"59 results, whose sum is 1\.237", r"item 13 failed: ZeroDivisionError: .*"],
     "hash_ring": [
         r"a fourth server takes 2\d% of the keys",
         r"every moved key went to: {'d'}",
@@ -154,9 +155,10 @@ PROOFS = {
 }
 
 
-def output_of(name: str) -> str:
+def output_of(name: str, folder: Path) -> str:
     ran = subprocess.run(
         [sys.executable, str(EXAMPLES / f"{name}.py")],
+        cwd=folder,
         # Loads the pytest plugin from the source tree, whether or not it is installed.
         env=environment(PYTEST_ADDOPTS="-p no:dsm_native -p dsm_native_pytest"),
         capture_output=True,
@@ -181,12 +183,12 @@ def marked(name: str):
 
 
 @pytest.mark.parametrize("name", [marked(name) for name in sorted(PROOFS)])
-def test_example(name: str) -> None:
+def test_example(name: str, tmp_path: Path) -> None:
     if name == "two_hosts" and ETCD is None:
         pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
     if name == "frozen_training" and not importlib.util.find_spec("torch"):
         pytest.skip("PyTorch is not installed")
-    lines = output_of(name).splitlines()
+    lines = output_of(name, tmp_path).splitlines()
     for proof in PROOFS[name]:
         assert any(re.fullmatch(proof, line) for line in lines), (proof, lines)
 

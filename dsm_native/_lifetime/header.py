@@ -11,6 +11,7 @@ FIELDS = {
     "magic": (0, 8),
     "layout_version": (8, 4),
     "config.cluster_id": (16, 8),
+    "config.pid_namespace": (32, 8),
     "config.created_ns": (40, 8),
     "state": (184, 4),
     "detached": (188, 4),
@@ -31,6 +32,8 @@ SLOTS_OFFSET, SLOTS_MAX = 4096, 1289
 SLOT = struct.Struct("III4xQ104x")
 # The rest of the header's page: a checksum and the schedule's directory, padded with zeros.
 DIRECTORY_OFFSET, DIRECTORY_BYTES_MAX = 2048, 2040
+# The last opener's job, and when a client was last seen. checkpoints/latest.py has the next bytes.
+LAST_JOB_OFFSET, LAST_USE_OFFSET = 2008, 2016
 LINGER_MAX_S = 1e9  # more than thirty years counts as forever
 _SEALED_BITS = 44
 
@@ -69,6 +72,19 @@ def write_directory(descriptor: int, directory: str) -> bool:
     if fits := len(path) < DIRECTORY_BYTES_MAX:
         os.pwrite(descriptor, _checksum(path) + path + b"\0", DIRECTORY_OFFSET)
     return fits
+
+
+def write_last_use(descriptor: int, now: float, job: bytes | None = None) -> None:
+    """Record the monotonic time at which the cluster has a client, and optionally its batch job."""
+    os.pwrite(descriptor, int(now * 1000).to_bytes(8, "little"), LAST_USE_OFFSET)
+    if job is not None:
+        os.pwrite(descriptor, _checksum(job), LAST_JOB_OFFSET)
+
+
+def read_last_use(descriptor: int, job: bytes) -> tuple[float, bool]:
+    """Return that time or 0, and whether the recorded job is this one."""
+    milliseconds = int.from_bytes(os.pread(descriptor, 8, LAST_USE_OFFSET), "little")
+    return milliseconds / 1000, os.pread(descriptor, 8, LAST_JOB_OFFSET) == _checksum(job)
 
 
 def read_request(descriptor: int) -> tuple[int, int]:

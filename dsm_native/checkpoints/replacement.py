@@ -18,6 +18,7 @@ import fcntl
 import os
 import shutil
 from _io import open  # noqa: A004 - tests replace the built-in name
+from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.unit import file_lock
@@ -40,6 +41,7 @@ from dsm_native.checkpoints.ownership import SET_ASIDE, read_newest
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.set_aside import has_unrestored, set_all_aside, set_strays_aside
 from dsm_native.exceptions import CorruptError
+from dsm_native.sync.channel_numbers import describe_log
 
 _DRAFT = "checkpoint.new"  # the subdirectory in which `fill_empty` writes
 
@@ -97,6 +99,20 @@ def is_replaced(handle: Handle, cut: Cut, path: str) -> bool:
         return not header.is_unsaved(descriptor) and not is_current(handle, cut, path, True)
     saved_at = header.read_seconds(descriptor, "saved_at")
     return bool(read_newest(path).get("taken_at", saved_at) < saved_at - 0.001)
+
+
+def is_continued(handle: Handle, state: dict[str, Any]) -> bool:
+    """Return whether a checkpoint's header is from a later run of this cluster on another host."""
+    descriptor, latest = handle.descriptor, read_latest(handle.descriptor)
+    created_at = header.read(descriptor, "config.created_ns") / 1e9
+    saved_at = header.read_seconds(descriptor, "saved_at")
+    if state.get("number", 0) <= latest.number or state["taken_at"] <= max(created_at, saved_at):
+        return False
+    if state["seed"] == Cut(handle).identity[1]:  # each restore inherits this random number
+        return True
+    # Without a checkpoint, the later run started empty. The token identifies their directory.
+    token = describe_log(handle)[:1]
+    return not saved_at and bool(token) and (state.get("channel_log") or [])[:1] == token
 
 
 def may_get_backup(handle: Handle, path: str) -> bool:

@@ -2,6 +2,7 @@
 
 While no process uses a cluster, its directory is the data. A saved cluster is therefore removed if
 that directory was replaced, or if it has another segment layout. The opener then restores it.
+An unsaved cluster is removed too if a later run on another host has continued the directory.
 
 The opener holds the clients' file lock exclusively meanwhile. It removes the memory last, after it
 has verified the directory, so a kill at any step leaves a state from which the next one repeats.
@@ -66,6 +67,8 @@ def _check_leftover(request: SavingRequest, control: int, path: str) -> None:
         replacement.is_used(control) or _is_memory_current(request, control, path)
     ):
         return
+    if not is_other:
+        _adopt(name, control)
     with _excluding_clients(control) as is_unused:
         if not os.fstat(control).st_nlink:  # another opener was first
             return
@@ -74,6 +77,13 @@ def _check_leftover(request: SavingRequest, control: int, path: str) -> None:
         elif is_unused:
             with contextlib.suppress(ClosedError, ClusterNotFoundError):  # it has just ended
                 _remove_replaced(name, control, path)
+
+
+def _adopt(name: str, control: int) -> None:
+    """Move the cluster to this PID namespace now, because that needs the clients' lock too."""
+    with contextlib.suppress(ClosedError, ClusterNotFoundError, OSError):
+        if header.read(control, "config.pid_namespace") != os.stat("/proc/self/ns/pid").st_ino:
+            attach_reader(name).close()
 
 
 def _is_memory_current(request: SavingRequest, control: int, path: str) -> bool:
@@ -115,13 +125,14 @@ def _remove_replaced(name: str, control: int, path: str) -> None:
                 return
         keep_memory = f"to keep the data in memory, run `mv {path} {path}.other`"
         has_workers = not count_finished_visits(handle)  # which keep it from counting as saved
-        if header.is_unsaved(control) and not has_workers:
+        is_continued = replacement.is_continued(handle, state := find_intact(path))
+        if header.is_unsaved(control) and not has_workers and not is_continued:
             raise UsageError(
                 f"cannot open cluster {name!r}: {path} was replaced, but the cluster's memory may "
                 f"have unsaved writes; to use the directory, run `dsm stop {name}`, which saves "
                 f"the memory in its subdirectory set-aside; {keep_memory}"
             )
-        if not (state := find_intact(path)):
+        if not state:
             raise CorruptError(
                 f"cannot open cluster {name!r}: {path} was replaced, but holds no intact "
                 f"checkpoint; put a complete backup in its place; {keep_memory}"
@@ -130,8 +141,9 @@ def _remove_replaced(name: str, control: int, path: str) -> None:
         schedule.end_cluster(handle, has_writers=has_workers)
     own = replacement.name_own_set(control, path)
     warn(
-        "%s was replaced, so cluster %r starts with the state of %s; its former data is in %s",
-        path, name, describe_time(state), own,
+        "%s was %s, so cluster %r starts with the state of %s; its former data is in %s",
+        path, "continued elsewhere" if is_continued else "replaced", name, describe_time(state),
+        own,
     )  # fmt: skip
     prune_sets(name, path)
 

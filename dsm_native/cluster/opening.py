@@ -29,6 +29,7 @@ from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload
 from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.checkpoints.visits import attach_reader
+from dsm_native.cluster.abandonment import measure_abandonment, record_opening, report_abandonment
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import resume_residents
 from dsm_native.cluster.settings import ClusterSettings
@@ -251,8 +252,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     """Attach to a named cluster, or create it. Any number of processes may call this at once.
 
     The cluster has no owner, so any process may be killed or restarted at any time. If all are
-    killed at once, the data stays for a minute, or for `linger` if that is longer. With `data_dir`,
-    it also returns later. The call waits while another process is creating the cluster.
+    killed at once, the data stays for at least a minute, or for `linger` if that is longer. With
+    `data_dir`, it also returns later. The call waits while another process is creating the cluster.
 
     The creator chooses the settings. For a running cluster, an omitted setting matches any value.
 
@@ -403,6 +404,7 @@ def _open_shared(
         cluster = _opened.get(name)
         if cluster is None or cluster._attachment.closed:
             handle = _attach_or_create(name, settings, saving)
+            record_opening(handle.descriptor)
             ensure_guard(handle)
             cluster = OpenedCluster._of(handle, lock_timeout)
             cluster._start_event_log()
@@ -422,8 +424,11 @@ def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingReques
             check_as_visitor(name, settings.check_matches)
         if saving is not None:
             check_as_visitor(name, saving.check)
+        age_s = measure_abandonment(name, may_restore=saving is None or saving.restores)
         try:
             handle = Handle.attach(name)
+            if age_s is not None:
+                report_abandonment(name, age_s)
             revive(handle)
             return handle
         except ClusterNotFoundError:

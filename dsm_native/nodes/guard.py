@@ -7,7 +7,8 @@ next process to open the cluster starts another, and starting any cluster remove
 If the cluster expires or has a stored schedule (checkpoints/schedule.py), one guard is *in charge*.
 It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for a
 new participant, and then applies _lifetime/rules.py. Its second thread takes each periodic
-checkpoint that no client has taken. Any other guard exits with the last process of its unit.
+checkpoint that no client has taken, and records the time of the last use. Any other guard exits
+with the last process of its unit.
 
 SIGTERM means that the unit is stopping. The guard then forbids starts in the unit, waits for its
 clients, ends the workers that the signal has missed, saves the cluster and exits.
@@ -136,6 +137,8 @@ class Guard:
         while True:
             time.sleep(POLL_S if self.interval_s else OVERDUE_S)
             saved_at, now = header.read(self.descriptor, "saved_at"), time.monotonic()
+            if self.has_clients():
+                header.write_last_use(self.descriptor, now)
             pause_s = max(self.interval_s + OVERDUE_S, RETRY_S * self.has_failed)
             if saved_at != seen or not self.interval_s or self.is_stopping:
                 seen, since = saved_at, now

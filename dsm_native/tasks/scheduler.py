@@ -49,6 +49,7 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.jobs import warn_of_other_job
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
@@ -71,6 +72,7 @@ from dsm_native._native.tasks.worker_channel import (
     take_replies,
 )
 from dsm_native._native.weak_set import WeakSet
+from dsm_native.attached import PRIVATE
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
 from dsm_native.nodes.lifetimes import resume_if_held
 from dsm_native.nodes.preparation import NodeEnvironment, Watch, current_environment
@@ -490,6 +492,8 @@ class Scheduler:
         is_open = channel.open(serving, codec, payload)
         if is_open:
             self.processes.watch(channel.node, channel.pid)
+            if not (self._handle.owner or self._handle.name.endswith(PRIVATE)):
+                warn_of_other_job(self._handle.name, channel.pid)
         return is_open
 
     def _reap(self, channel: WorkerChannel) -> None:

@@ -4,13 +4,13 @@
 # Runs SCRIPT as root in an emulated guest without a network, and exits with its status.
 #
 # Each run gets a fresh disk. SCRIPT starts in a copy of its directory, and finds the project's
-# examples in /job/examples. If it calls `next-boot` or `power-cut`, it runs again after the next
+# examples and docs in /job. If it calls `next-boot` or `power-cut`, it runs again after the next
 # boot, with $BOOT one higher. A power cut loses the guest's page cache, but no write that has
 # reached the virtual disk. SCRIPT can also call the functions of services.bash.
 #
 #   GUEST_PYTHON  The guest gets the dsm_native that this Python imports (.venv/bin/python).
 #   GUEST_IMAGE   The directory of build_image.sh (build/guest)
-#   CPUS, MEMORY  The size of the guest (1, 2G)
+#   CPUS, MEMORY  The size of the guest (1, 2G). A line "# cpus: ..." in SCRIPT changes the default.
 #   KERNEL_ARGS   More arguments for the kernel. A line "# kernel: ..." in SCRIPT also adds some.
 #   BOOT_LIMIT_S  The guest is stopped if one boot lasts longer (1200).
 set -euo pipefail
@@ -22,6 +22,7 @@ kernel_args="root=/dev/vda rw quiet panic=-1 console=ttyS0 systemd.unit=job.serv
 # These only make the emulation faster.
 kernel_args+=" no_timer_check mitigations=off norandmaps cryptomgr.notests systemd.mask=getty.target"
 kernel_args+=" $(sed -n 's/^# kernel: //p' "$1") ${KERNEL_ARGS:-}"
+CPUS=${CPUS:-$(sed -n 's/^# cpus: //p' "$1")}
 scratch=$(mktemp -d "$image/run.XXXX")
 qemu=
 trap '[ -z "$qemu" ] || { kill $qemu; wait $qemu; } || true; rm -rf "$scratch"' EXIT
@@ -31,7 +32,7 @@ create_disks() {
   mkdir "$job"
   "$python" -I "$here/copy_packages.py" "$job/packages"
   cp -aL "$(dirname "$1")/." "$job/scripts"
-  cp -a "$here/../../examples" "$job"
+  cp -a "$here"/../../{examples,docs} "$job"
   cp "$here/start.sh" "$job/start"
   cp "$here/services.bash" "$job"
   printf '%q ' bash "$(basename "$1")" "${@:2}" >"$job/command"

@@ -146,7 +146,8 @@ def test_unused_cluster_counts_as_saved_until_a_process_attaches(unit, name, tmp
 def test_offsets_match_the_core():
     slot = "dsm_participant_shm"
     values = {f"sizeof({slot})": header.SLOT.size, "DSM_PAGE_BYTES": header.SLOTS_OFFSET}
-    values[f"(sizeof(dsm_control_shm) <= {latest.OFFSET})"] = 1
+    values[f"(sizeof(dsm_control_shm) <= {header.LAST_JOB_OFFSET})"] = 1
+    assert header.LAST_USE_OFFSET + 8 == latest.OFFSET
     for field, (offset, size) in header.FIELDS.items():
         values[f"offsetof(dsm_control_shm, {field})"] = offset
         values[f"sizeof(((dsm_control_shm *)0)->{field})"] = size

@@ -1,0 +1,154 @@
+"""Jobs on one host share /dev/shm, and the end of a job kills all its processes."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import time
+from functools import partial
+
+import pytest
+from processes import ROOT, TIMEOUT_S, environment, eventually
+from units import unit_fixture  # noqa: F401
+
+import dsm_native as dsm
+from dsm_native._base.jobs import find_job
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._lifetime import header
+from dsm_native.cluster import abandonment
+
+JOB = """
+import sys, time, dsm_native as dsm
+cluster = dsm.open(sys.argv[1], stripes=16, **eval(sys.argv[2]))
+runs = cluster.default.add("runs")
+exec(sys.argv[3])
+"""
+HANG = "print('running', flush=True); time.sleep(600)"
+
+
+@pytest.fixture
+def start(unit, name):
+    def start_job(source, job="70", **settings):
+        return unit.start("-c", JOB, name, repr(settings), source, SLURM_JOB_ID=job)
+
+    return start_job
+
+
+@pytest.mark.parametrize(
+    ("variables", "job"),
+    [
+        ({"PBS_JOBID": "7[2].head"}, "7[2].head"),
+        ({"LSB_JOBID": "7", "LSB_JOBINDEX": "2"}, "7.2"),
+        ({"JOB_ID": "7", "SGE_TASK_ID": "undefined"}, "7"),
+        ({"JOB_ID": "7"}, ""),
+    ],
+)
+def test_job_id_follows_the_scheduler(variables, job):
+    assert find_job(variables) == job
+
+
+def test_only_tasks_of_another_job_get_one_warning(start, unit):
+    tasks = "for _ in 'ab': cluster.map(abs, range(9))\n"
+    start(tasks + HANG, nodes=2)
+    unit.expect("running")
+    for source, job in (tasks, "70"), ("", "71"), (tasks + "print('run', runs)", "72"):
+        assert start(source, job).wait(TIMEOUT_S) == 0
+    unit.expect("run 4")
+    _, warning, _ = unit.log.splitlines()
+    assert "'70'" in warning
+    assert "'72'" in warning
+
+
+@pytest.mark.parametrize(
+    ("linger", "later_s", "job", "warns"),
+    [
+        (0, 0, "70", False),
+        (0, 0, "71", True),
+        (0, 3 * 3600, "70", True),
+        (600, 90, "71", False),
+        (None, 3 * 3600, "71", False),
+    ],
+)
+def test_resuming_a_killed_job_warns_if_its_cluster_should_be_gone(
+    start, unit, name, monkeypatch, caplog, linger, later_s, job, warns
+):
+    start(HANG, linger=linger)
+    unit.expect("running")
+    unit.kill()
+    with open(f"{FOLDER}/{control_of(name)}") as control:
+        is_locked = partial(abandonment.is_locked, control.fileno(), 0, header.GUARDED + 1)
+        eventually(lambda: not is_locked(), "the kernel has released the job's locks")
+    monkeypatch.setenv("SLURM_JOB_ID", job)
+    clock = type("Clock", (), {"monotonic": lambda: time.monotonic() + later_s})
+    monkeypatch.setattr(abandonment, "time", clock)
+    with dsm.open(name) as cluster:
+        assert cluster["runs"] == 1
+    assert caplog.text.count(f"`dsm stop {name}`") == warns
+    assert ("3 hours ago" in caplog.text) == bool(warns and later_s)
+
+
+def test_age_of_a_cluster_counts_from_the_end_of_its_use(name):
+    with dsm.open(name, stripes=16) as cluster:
+        read = partial(header.read_last_use, cluster._handle.descriptor, b"")
+        opened = read()
+        eventually(lambda: read() > opened, "the guard has seen the client")
+
+
+def run_isolated(name, settings, source, is_elsewhere):
+    """Run a job in its own PID namespace. Another host also has its own /dev/shm."""
+    shell = "mount -t tmpfs tmpfs /dev/shm && " * is_elsewhere + '"$@"; exit'
+    command = ["unshare", "-mpf", "--mount-proc", "sh", "-c", shell, "sh"]
+    if subprocess.run([*command, "true"], capture_output=True).returncode:
+        pytest.skip("needs PID and mount namespaces")
+    command += [sys.executable, "-c", JOB, name, repr(settings), source]
+    subprocess.run(command, env=environment(), timeout=TIMEOUT_S)
+
+
+KILL = "cluster['unsaved'] = 1; import os; os.kill(os.getpid(), 9)"
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+@pytest.mark.parametrize("is_related", [False, True])
+def test_later_run_on_another_host_supersedes_unsaved_memory(
+    unit, name, tmp_path, has_saved, is_related
+):
+    settings = {"data_dir": str(tmp_path), "checkpoint_interval": 3600}
+    run_isolated(name, settings, "cluster._save_scheduled(); " * has_saved + KILL, False)
+    if not is_related:
+        shutil.rmtree(tmp_path / name)
+    for _ in range(3):
+        run_isolated(name, settings, "", True)
+    if not is_related:
+        with pytest.raises(dsm.UsageError, match="unsaved writes"):
+            dsm.open(name, **settings)
+        return
+    with dsm.open(name, **settings) as cluster:
+        assert dict(cluster.default) == {"runs": 3 + has_saved}
+    (aside,) = tmp_path.glob("*/set-aside/*")
+    with dsm.SavedCheckpoint(aside) as saved:
+        assert saved.find("default", "unsaved").value == 1
+
+
+STOPPING_WORK = """
+def work(item, original=work):
+    os.write(1, b"<%d>" % item)
+    time.sleep(600 * (item >= int(os.environ["STOP"])))
+    return original(item)
+
+def run(item):"""
+
+
+def test_killed_map_repeats_only_the_items_under_way(unit, tmp_path):
+    pytest.importorskip("tqdm")
+    source = (ROOT / "examples/resume_map.py").read_text().replace("def run(item):", STOPPING_WORK)
+    (tmp_path / "job.py").write_text(f"import os\n{source}")
+    done = dsm.stores.SQLite(tmp_path / "done.db")
+    failed = dsm.stores.SQLite(done.path, "failed")
+    unit.start("job.py", cwd=tmp_path, STOP="30")
+    eventually(lambda: len(done) + len(failed) == 30, "all finished items are stored")
+    unit.kill()
+    assert unit.start("job.py", cwd=tmp_path, STOP="60").wait(TIMEOUT_S) == 0
+    unit.await_end()
+    assert {unit.log.count(f"<{item}>") for item in range(30)} == {1}
+    assert (len(done), list(failed)) == (59, [13])
