@@ -234,6 +234,7 @@ def _disconnect() -> None:
     With an inherited connection, SQLite mistakes the parent's file locks for the child's. At its
     exit, the parent would then remove the log that the child writes to.
     """
+    detach_scans()  # their connections become idle
     for reference in _tables.valuerefs():
         table = reference()
         with contextlib.suppress(IndexError):
@@ -242,7 +243,6 @@ def _disconnect() -> None:
 
 
 os.register_at_fork(before=_disconnect, after_in_child=_disconnect)
-os.register_at_fork(before=detach_scans)  # this runs first, and makes their connections idle
 
 
 def _open(path: str, table: str, timeout: float) -> SQLite:

@@ -19,11 +19,15 @@ from collections.abc import Callable, Iterator
 from operator import length_hint
 from typing import Any
 
+from dsm_native._base.per_process import PerProcess
+
 BATCH_BYTES = 4 << 20
 _ROW_BYTES = 64  # of the Python objects, besides their data
 
 _Batch = list[tuple[Any, ...]]
-_open_scans: weakref.WeakValueDictionary[int, Scan] = weakref.WeakValueDictionary()
+# A forked child ignores the scans that other threads have started just before the fork.
+_open_scans: PerProcess[weakref.WeakValueDictionary[int, Scan]]
+_open_scans = PerProcess(weakref.WeakValueDictionary)
 
 
 class Scan:
@@ -44,7 +48,7 @@ class Scan:
         self._ahead, self._file = collections.deque(), -1
         self._finish = weakref.finalize(self, _close_cursor, cursor, release)
         self._finish.atexit = False  # an exit handler may still read
-        _open_scans[id(self)] = self
+        _open_scans.get()[id(self)] = self
         with self._lock:
             self._fetch()
 
@@ -61,9 +65,10 @@ class Scan:
                 if size >= BATCH_BYTES:
                     return
         except sqlite3.Error as error:
-            self._ahead.append(error)
+            if self._finish.alive:  # or else a signal handler or finalizer has read the other rows
+                self._ahead.append(error)
         self._finish()
-        _open_scans.pop(id(self), None)
+        _open_scans.get().pop(id(self), None)
 
     def detach(self) -> None:
         """End the transaction. The rows stay in memory if the disk cannot hold them."""
@@ -105,6 +110,6 @@ def _close_cursor(cursor: sqlite3.Cursor, release: Callable[[sqlite3.Connection]
 
 def detach_scans(path: str | None = None) -> None:
     """End this process's read transactions on one file, or on all."""
-    for reference in _open_scans.valuerefs():
+    for reference in _open_scans.get().valuerefs():
         if (scan := reference()) is not None and path in (None, scan.path):
             scan.detach()

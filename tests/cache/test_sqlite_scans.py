@@ -81,3 +81,29 @@ def test_unfinished_loop_retains_its_rows_but_no_transaction(store, monkeypatch,
     else:
         store.clear()
     assert (has_reader(store), list(values)) == (False, rest)
+
+
+def test_child_does_not_wait_for_a_scan_that_began_during_the_fork(store, monkeypatch):
+    store.update((key, key) for key in range(200))
+    scan = store._scan("key")
+    monkeypatch.setattr(scan, "detach", mock.Mock())  # the parent's call comes too early for it
+
+    def write(send):
+        scan.detach.reset_mock()
+        store["new"] = 1
+        send(scan.detach.call_count)
+
+    with Child(write) as child:
+        assert child.receive() == 0
+
+
+def test_write_that_interrupts_a_read_loses_no_row(store, monkeypatch):
+    store.update((key, key) for key in range(200))
+
+    def measure(value):  # like a signal handler
+        if value == 5:
+            store.clear()
+        return 0
+
+    monkeypatch.setattr(sqlite_scan, "length_hint", measure)
+    assert (list(store), len(store)) == (list(range(200)), 0)
