@@ -70,6 +70,7 @@ MERGED_CHAIN_FILES = 8  # the next delta replaces the last ones of this many
 MANIFEST_BYTES_MAX = 1 << 20
 MANIFEST = re.compile(r"(\d{8,})\.json")
 CHECKPOINT_FILE = re.compile(r"\d{8,}\.(?:full|delta|json|json\.new)")
+_NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 
 
 @dataclass(frozen=True)
@@ -188,6 +189,36 @@ def path_of(source: Any) -> str:
     return parse_path("the path of a checkpoint", source)
 
 
+def _try_lock(path: str, descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError as error:
+        if error.errno not in _NO_LOCKS:
+            raise
+        raise OSError(
+            error.errno,
+            f"the file system of {path} refuses locks ({error.strerror}); use another directory, "
+            "or mount it with the option `flock` on Lustre or `local_lock=flock` on NFS",
+        ) from None
+    return True
+
+
+def _unlock(descriptor: int) -> None:
+    with contextlib.suppress(OSError):  # the file system may have no locks
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def find_lock_failure(path: str) -> str | None:
+    """Return the cause and the remedy if a claimed directory cannot be locked by any process."""
+    try:
+        with open(os.path.join(path, "lock"), "r+b", 0) as file, _trying_lock(path, file.fileno()):
+            return None
+    except OSError as error:
+        return error.strerror if error.errno in _NO_LOCKS else None
+
+
 @contextlib.contextmanager
 def _trying_lock(path: str, descriptor: int) -> Iterator[bool]:
     """Yield whether the file `lock` was free. A second lock distinguishes writers from backups."""
@@ -198,11 +229,8 @@ def _trying_lock(path: str, descriptor: int) -> Iterator[bool]:
             releasing.callback(os.close, folder)
             file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, WRITER)
             releasing.callback(file_lock, folder, F_OFD_SETLK, fcntl.F_UNLCK, WRITER)
-        releasing.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
-        is_free = False
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            is_free = True
+        releasing.callback(_unlock, descriptor)
+        is_free = _try_lock(path, descriptor)
         if is_free and folder is not None:
             with contextlib.suppress(OSError):
                 file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, HOLDER)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 from typing import Any, NamedTuple
 
@@ -16,7 +17,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import parse_path
 from dsm_native.checkpoints import copies, occupancy, ownership, schedule
-from dsm_native.checkpoints.directory import locked
+from dsm_native.checkpoints.directory import find_lock_failure, locked
 from dsm_native.checkpoints.listing import is_empty
 from dsm_native.checkpoints.scope import mark_saving_everything, saves_everything
 from dsm_native.checkpoints.set_aside import (
@@ -98,6 +99,7 @@ class SavingRequest(NamedTuple):
                 self.name, path,
             )  # fmt: skip
         self.store(handle, path)
+        _check_locks(self.name, path)
         with contextlib.suppress(LockTimeoutError, OSError):  # each checkpoint tries again
             if self.restores and find_strays(path):
                 with locked(path, time.monotonic() + handle.lock_timeout):
@@ -137,6 +139,12 @@ class SavingRequest(NamedTuple):
         except OSError as error:  # each checkpoint reports it too
             if self.is_data_dir and error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
+
+
+@functools.lru_cache  # a process checks and warns once
+def _check_locks(name: str, path: str) -> None:
+    if failure := find_lock_failure(path):
+        warn("cluster %r will not be saved, because %s", name, failure)
 
 
 def parse_request(

@@ -10,6 +10,9 @@ that creates such a directory removes it.
 Records are appended at page boundaries, and an offset is never reused. Freeing a record punches a
 hole. Each record starts with its length and checksum, so a reader detects a freed record. A node
 that is killed while it writes leaves unused space until the submitter closes the cluster.
+
+NFS gives an unlinked file a hidden name, and other network file systems have no locks. In both
+cases a ledger (spill_ledger.py) replaces the lock and the holes. Its key then replaces the offset.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.tasks.payload import checksum
 from dsm_native.exceptions import CorruptError, SystemCallError
+from dsm_native.tasks.spill_ledger import Ledger, extract_offset, name_ledger
 
 _HEADER = struct.Struct("<QQ")  # length, checksum
 _F_GET_SEALS = 1034  # some builds of Python lack the name
@@ -66,9 +70,11 @@ class Record:
         held: The references that keep the record from being freed.
     """
 
-    def __init__(self, descriptor: OwnedDescriptor, offset: int) -> None:
-        self._descriptor, self._offset = descriptor, offset
-        self._length, self._checksum = _read_header(self, offset)
+    def __init__(self, descriptor: OwnedDescriptor, key: int, ledger: Ledger | None) -> None:
+        self._descriptor, self._offset = descriptor, extract_offset(key)
+        self._length, self._checksum = _read_header(self, self._offset)
+        if ledger is not None and not ledger.holds(key):  # the header may be a later record's
+            self._length = 0
         self.held: list[Any] = []
 
     def __len__(self) -> int:
@@ -110,10 +116,14 @@ class Record:
 
 
 class SpillFile:
-    """The temporary file of a submitting process. Safe for any process and thread."""
+    """The temporary file of a submitting process. Safe for any process and thread.
+
+    `name` is the path of a file without a descriptor, or else the link to its ledger, if any.
+    """
 
     def __init__(self, pid: int, descriptor: int, inode: int, name: str = "") -> None:
         self.address = pid, descriptor, inode, name
+        self._ledger = Ledger(name, inode) if name and descriptor >= 0 else None
         self._close: weakref.finalize[..., SpillFile] | None = None
         self._reader: OwnedDescriptor | None = None  # shared by the creator's records
 
@@ -129,10 +139,25 @@ class SpillFile:
                 path = os.path.join(folder(), f"dsm-spill-{urandom(8).hex()}")
                 descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
                 os.unlink(path)
+            return cls._adopt(descriptor)
         except OSError:
             return None
-        inode = os.fstat(descriptor).st_ino
-        return cls(os.getpid(), descriptor, inode)._closed_by(_close_if_same, descriptor, inode)
+
+    @classmethod
+    def _adopt(cls, descriptor: int) -> SpillFile:
+        info, pid = os.fstat(descriptor), os.getpid()
+        link, owned = "", [(descriptor, info.st_ino)]
+        if info.st_nlink or not _can_lock(descriptor):
+            from dsm_native.arrays.memory_files import create_memfd
+
+            try:
+                ledger = create_memfd(name_ledger(info.st_ino))
+            except OSError:
+                os.close(descriptor)
+                raise
+            link = f"/proc/{pid}/fd/{ledger}"
+            owned.insert(0, (ledger, os.fstat(ledger).st_ino))  # it must close first
+        return cls(pid, descriptor, info.st_ino, link)._closed_by(_close_if_same, owned)
 
     @classmethod
     def _create_named(cls) -> SpillFile:
@@ -176,9 +201,12 @@ class SpillFile:
 
         def is_expected(link: str) -> bool:
             info = stat(link)
+            if self._ledger is not None:
+                return info.st_ino == inode and self._ledger.is_open()
             return info.st_ino == inode and bool(name or not info.st_nlink)
 
-        number = reopen_descriptor(name or f"/proc/{pid}/fd/{descriptor}", os.O_RDWR, is_expected)
+        path = name if descriptor < 0 else f"/proc/{pid}/fd/{descriptor}"
+        number = reopen_descriptor(path, os.O_RDWR, is_expected)
         if number is None:
             raise FileNotFoundError(f"process {pid} has closed its temporary file")
         return number
@@ -194,56 +222,81 @@ class SpillFile:
         return 0
 
     def write(self, parts: list[Any]) -> int:
-        """Append the buffers as one record and return its offset. Raises OSError."""
-        length = sum(map(len, parts))
+        """Store the buffers as one record and return its key. Raises OSError."""
+        length, ledger = sum(map(len, parts)), self._ledger
+        size = _round_up(_HEADER.size + length)
         with self._open() as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            try:
-                offset: int = file.seek(0, os.SEEK_END)
-                file.truncate(offset + _round_up(_HEADER.size + length))
-            finally:
-                fcntl.flock(file, fcntl.LOCK_UN)
+            key = _extend(file, size) if ledger is None else ledger.reserve(size)
+            offset = extract_offset(key)
             try:
                 file.seek(offset + _HEADER.size)
                 for buffer in parts:
                     part = memoryview(buffer)
                     while part.nbytes:
                         part = part[file.write(part) :]
+                if ledger is not None:  # NFS reports a full disk late, in a mapping by SIGBUS
+                    os.fdatasync(file)
                 with _map(file, offset, length) as record:
                     with memoryview(record) as view:
                         header = _HEADER.pack(length, checksum(view[_HEADER.size :]))
                     os.pwrite(file.fileno(), header, offset)
             except BaseException:
-                _punch(file, offset, length)
+                if ledger is None:
+                    _punch(file, offset, length)
+                else:
+                    self.free(key)
                 raise
-        return offset
+        return key
 
-    def read(self, offset: int, prepare: Callable[[int], object] = int) -> memoryview:
+    def read(self, key: int, prepare: Callable[[int], object] = int) -> memoryview:
         """Return a private copy of a record. Raises OSError or CorruptError.
 
         `prepare` gets the length before the copy is allocated.
         """
-        record = Record(OwnedDescriptor(self._reopen()), offset)
+        record = Record(OwnedDescriptor(self._reopen()), key, self._ledger)
         prepare(len(record))
         return record.copy()
 
-    def open_record(self, offset: int) -> Record:
+    def open_record(self, key: int) -> Record:
         """Return a record without reading its data. Raises OSError."""
         descriptor = self._reader or OwnedDescriptor(self._reopen())
         if self._close is not None and self._close.alive:  # a node must not keep the file alive
             self._reader = descriptor
-        return Record(descriptor, offset)
+        return Record(descriptor, key, self._ledger)
 
-    def free(self, offset: int) -> None:
+    def free(self, key: int) -> None:
         """Release a record's disk space. Doing so twice is harmless."""
-        with contextlib.suppress(OSError), self._open() as file:
-            _punch(file, offset, _read_header(file, offset)[0])
+        with contextlib.suppress(OSError):
+            if self._ledger is not None:
+                self._ledger.free(key)
+                return
+            with self._open() as file:
+                _punch(file, key, _read_header(file, key)[0])
 
 
-def _close_if_same(descriptor: int, inode: int) -> None:
+def _can_lock(descriptor: int) -> bool:
     with contextlib.suppress(OSError):
-        if os.fstat(descriptor).st_ino == inode:
-            os.close(descriptor)
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        return True
+    return False
+
+
+def _extend(file: Any, size: int) -> int:
+    fcntl.flock(file, fcntl.LOCK_EX)
+    try:
+        offset: int = file.seek(0, os.SEEK_END)
+        file.truncate(offset + size)
+    finally:
+        fcntl.flock(file, fcntl.LOCK_UN)
+    return offset
+
+
+def _close_if_same(files: list[tuple[int, int]]) -> None:
+    for descriptor, inode in files:
+        with contextlib.suppress(OSError):
+            if os.fstat(descriptor).st_ino == inode:
+                os.close(descriptor)
 
 
 def _open_directory(directory: str) -> int:
