@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 import dsm_native as dsm
+from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 
@@ -22,6 +23,16 @@ TARGETS = (
     Target("resume_store_small", "storing a new item of 100 bytes / `joblib.Memory`", 1, None),
     Target("resume_skip_large", "skipping a finished item of 1 MB / `joblib.Memory`", 0.25, None),
     Target("resume_store_large", "storing a new item of 1 MB / `joblib.Memory`", 1, None),
+)
+COMPARISONS = tuple(
+    Comparison(
+        f"Resuming a map: {target.what.partition(' / ')[0]}",
+        target.name,
+        "ours",
+        {"joblib": "`joblib.Memory`"},
+        1,
+    )
+    for target in TARGETS
 )
 
 
