@@ -1,4 +1,4 @@
-# An ordinary user submits the scripts of docs/batch-jobs.md: an array, a canceled job and a long map.
+# An ordinary user submits the scripts of docs/batch-jobs.md: an array, a canceled job, a long map and ranks.
 # cpus: 2
 . ./checks.bash
 start_slurm
@@ -8,6 +8,7 @@ ln -s /usr/bin/python3 .venv/bin/python
 echo "PATH=$PWD/.venv/bin:\$PATH" >.venv/bin/activate
 awk '/^```/ { name = $0 == "```sh" ? (count++ ? "sweep.sh" : "map.sh") : ""; next }
   name { print >name }' /job/docs/batch-jobs.md
+sed -n '/^## One copy/,/^```$/p' /job/docs/batch-jobs.md | sed '1,/^```/d;$d' >train.py
 
 submit() { as_user sbatch --parsable --cpus-per-task=1 --mem=600M "$@"; }
 is_idle() { [ -z "$(squeue --noheader)" ]; }
@@ -63,3 +64,6 @@ expect "the third submission finishes" 1 grep -c "^59 results" map3.log
 list_repeats() { grep -oh '<[0-9]*>' map?.log | sort | uniq -d | xargs; }
 expect "only the interrupted items ran twice" "<20> <40>" list_repeats
 expect "the maps have left nothing" "" list_segments
+
+run_ranks() { as_user srun --ntasks=2 python3 train.py | sort | xargs; }
+expect "one of two ranks loads the data" "2 2 loading" run_ranks
