@@ -510,7 +510,16 @@ class Cache(CacheBase, Region[Key, Value]):
             return await self._put_in_thread(key, value, timeout, **options)
         # Other coroutines may reuse the value before the thread reads it.
         value = copy_as_stored(value, self.allow_pickle)
-        return int(await beside(self.put, key, value, timeout=timeout, **options))
+        put = partial(self.put, key, value, timeout=timeout, **options)
+        return await self._write_beside(key, put, timeout, deletes=False)
+
+    async def _write_beside(
+        self, key: Any, write: Callable[[], int], timeout: float | None, deletes: bool
+    ) -> int:
+        from dsm_native.cache.coroutines import write_beside  # it imports asyncio
+
+        limit = self._handle.lock_timeout if timeout is None else timeout
+        return await write_beside(write, (self._handle, self._name_line(key)), deletes, limit)
 
     def _write_in_loop(
         self, key: Any, timeout: float | None, write: Callable[[float | None], int]
@@ -681,7 +690,7 @@ class Cache(CacheBase, Region[Key, Value]):
             return self.delete(key, if_version=if_version, timeout=seconds, consistency=consistency)
 
         if self._storage.saves:
-            return int(await beside(delete, limit))
+            return await self._write_beside(key, partial(delete, limit), limit, deletes=True)
         if (version := self._write_in_loop(key, limit, delete)) is not None:
             return version
         return await self._get_threads().run(delete, limit, self._name_line(key))

@@ -11,13 +11,14 @@ import asyncio
 import contextvars
 import sys
 import threading
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Hashable
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
+from weakref import WeakValueDictionary
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import start_in_new_context
-from dsm_native.exceptions import UsageError
+from dsm_native.exceptions import LockTimeoutError, UsageError
 
 THREADS = 32  # separate from the loop's executor, which the backing store may need
 # The pauses between checks for a closed loop. A free-threaded Python whose GIL was turned back on
@@ -26,13 +27,43 @@ PAUSE_MIN_S, PAUSE_MAX_S = (0.25, 4.0) if "t" in sys.abiflags else (0.05, 0.05)
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
 _pool = PerProcess(lambda: ThreadPoolExecutor(THREADS))
+# The ends of a loop's unfinished puts of one key, or of its deletes. Each end keeps its set alive.
+_ends: WeakValueDictionary[Hashable, set[Future[None]]] = WeakValueDictionary()
+
+
+def _submit(call: Callable[[], Any]) -> Future[Any]:
+    context = contextvars.copy_context()
+    context.run(_awaiting.set, asyncio.get_running_loop())
+    return _pool.get().submit(context.run, call)
 
 
 async def beside(call: Callable[[], Any]) -> Any:
     """Make a call in another thread. Once it has started, cancelling does not stop it."""
-    loop, context = asyncio.get_running_loop(), contextvars.copy_context()
-    context.run(_awaiting.set, loop)
-    return await loop.run_in_executor(_pool.get(), context.run, call)
+    return await asyncio.wrap_future(_submit(call))
+
+
+async def write_beside(call: Callable[[], int], line: Hashable, deletes: bool, limit: float) -> int:
+    """Delete a key after its earlier puts, even canceled ones, or put it after its earlier deletes.
+
+    Raises:
+        LockTimeoutError: If those writes take more than `limit` seconds.
+    """
+    loop, end = asyncio.get_running_loop(), Future[None]()
+    earlier = [*_ends.get((loop, line, not deletes), ())]
+    (ends := _ends.setdefault((loop, line, deletes), set())).add(end)
+    end.add_done_callback(ends.discard)
+    try:
+        if earlier and (await asyncio.wait(map(asyncio.wrap_future, earlier), timeout=limit))[1]:
+            raise LockTimeoutError(
+                f"cannot write to a cache within {limit:g} s: an earlier awaited write of the key "
+                "is still waiting for the backing store. Nothing was changed; retry the call"
+            )
+        write = _submit(call)
+    except BaseException:
+        end.set_result(None)
+        raise
+    write.add_done_callback(lambda _: end.set_result(None))
+    return await asyncio.wrap_future(write)
 
 
 def result_of(awaitable: Awaitable[Any]) -> Any:

@@ -350,6 +350,30 @@ def test_loader_of_a_cache_never_runs_in_the_loop(nodeless):
     assert threading.current_thread() not in threads
 
 
+def test_delete_follows_a_canceled_put_to_a_backing_store(nodeless):
+    stored, saving, gate = {}, threading.Event(), threading.Event()
+
+    def save(key, value):
+        saving.set()
+        gate.wait(TIMEOUT_S)
+        stored[key] = value
+
+    async def main(cache):
+        put = await start_waiting(cache.put_async("a", 1))
+        assert saving.wait(TIMEOUT_S)
+        put.cancel()
+        await asyncio.gather(put, return_exceptions=True)
+        with pytest.raises(dsm.LockTimeoutError):
+            await cache.delete_async("a", timeout=0.01)
+        writes = [cache.delete_async("a"), cache.put_async("a", 2, if_version=0)]
+        later = await start_waiting(*writes)
+        gate.set()
+        await later
+        assert stored == {"a": 2}
+
+    asyncio.run(main(nodeless.cache("saving", save=save, delete=stored.pop)))
+
+
 async def callback(argument):
     pass
 
