@@ -362,19 +362,24 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
                     self._await_copy(consistency if catches_up else None, left)
                     is_prepared = True
 
-        def commit(left: float) -> tuple[int, tuple[int, ...] | None]:
+        def commit(left: float) -> tuple[int, Callable[[float], None] | None]:
             version = write(timeout=left, consistency=None if is_prepared else consistency)
-            return version, self._observed() if is_stronger and is_prepared else None
+            if is_stronger and is_prepared:
+                state = "The change is in the log, and will be applied"
+                spread = partial(self._await_everywhere, self._observed(), key, state)
+                try:
+                    spread(0)  # usually succeeds, which saves a second trip to a thread
+                except DSMError:
+                    return version, spread
+            return version, None
 
         threads, line = self._get_threads(), self._name_line(key)
         # A session that is ahead of the home delays only the writes of its own handle.
         lines = [(id(self), line), None if any(missing) else line]
-        version, stamps = await threads.submit(
+        version, spread = await threads.submit(
             commit, limit, lines, lane=lane or (catches_up, missing), prepare=prepare
         )
-        if stamps is not None:
-            state = "The change is in the log, and will be applied"
-            spread = partial(self._await_everywhere, stamps, key, state)
+        if spread is not None:
             try:
                 await threads.finish(spread, limit, "all replicas")
             except DSMError as error:

@@ -282,6 +282,16 @@ def test_strong_calls_in_a_partition_delay_no_weak_write(linked, label, level, h
     assert region.at(2).get_many(keys, consistency="strong") == [1] * len(keys)
 
 
+def test_strong_put_without_lag_takes_one_trip_to_a_thread(linked, label, monkeypatch):
+    region = linked.region(label, consistency="causal").at(0)
+    trips, finish = [], CallThreads.finish
+    monkeypatch.setattr(CallThreads, "finish", lambda *given: trips.append(1) or finish(*given))
+    for value in range(20):
+        asyncio.run(region.put_async("a", value, consistency="strong"))
+        assert region.at(2)["a"] == value
+    assert len(trips) < 20  # a node may hold the lock of its replica
+
+
 def test_lagging_session_delays_no_other_handle_and_no_timeout(linked, label):
     region = linked.region(label, consistency="causal").at(2)
     linked.links.partition([0, 1], [2])
