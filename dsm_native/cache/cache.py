@@ -505,7 +505,7 @@ class Cache(CacheBase, Region[Key, Value]):
             )
             if version is not None:
                 return version
-        options = {"ttl": ttl, "if_version": if_version, "consistency": consistency}
+        options: dict[str, Any] = {"ttl": ttl, "if_version": if_version, "consistency": consistency}
         if not uses_store:
             return await self._put_in_thread(key, value, timeout, **options)
         # Other coroutines may reuse the value before the thread reads it.

@@ -58,7 +58,7 @@ async def write_beside(call: Callable[[], int], line: Hashable, deletes: bool, l
                 f"cannot write to a cache within {limit:g} s: an earlier awaited write of the key "
                 "is still waiting for the backing store. Nothing was changed; retry the call"
             )
-        write = _submit(call)
+        write: Future[int] = _submit(call)
     except BaseException:
         end.set_result(None)
         raise
