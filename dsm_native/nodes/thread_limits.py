@@ -50,7 +50,6 @@ _BLIS_CONTROL = (
     "BLIS_NUM_THREADS",
     [("bli_thread_get_num_threads", "bli_thread_set_num_threads")],
 )
-_MODULE_SETTERS = {"torch": "set_num_threads", "numexpr": "set_num_threads", "cv2": "setNumThreads"}
 _MODULE_CONTROLS = {
     "numba": (NUMBA, "get_num_threads", "set_num_threads"),
     "numexpr": ("NUMEXPR_NUM_THREADS", "get_num_threads", "set_num_threads"),
@@ -100,9 +99,13 @@ def set_threads(count: int) -> None:
             # That call restarts all threads of a forked OpenBLAS, which then spin for a while.
             if is_alone and hasattr(library, "blas_thread_shutdown_"):
                 library.blas_thread_shutdown_()
-    for name, setter in _MODULE_SETTERS.items():
+    for name in ("torch", "numexpr"):
         with contextlib.suppress(KeyError, AttributeError):
-            getattr(sys.modules[name], setter)(count)
+            sys.modules[name].set_num_threads(count)
+    with contextlib.suppress(KeyError, AttributeError):
+        # OpenCV would wait forever to end threads that a fork has lost. With 0, it ignores them.
+        cv2 = sys.modules["cv2"]
+        cv2.setNumThreads(count if count >= max(2, cv2.getNumThreads()) else 0)
     _set_numba_threads(count)
 
 

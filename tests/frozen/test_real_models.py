@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import sysconfig
 import venv
 
 import campaigns
@@ -23,7 +22,7 @@ pytestmark = [
 
 LIBRARIES = [
     "sentence-transformers", "transformers>=5", "lightgbm", "xgboost-cpu", "faiss-cpu>=1.11",
-    "geopandas", "spacy", "onnxruntime",
+    "geopandas", "spacy", "onnxruntime", "opencv-python-headless",
 ]  # fmt: skip
 BERT = """
 import torch
@@ -38,6 +37,19 @@ def train():
     return BertModel(config).eval()
 
 """
+OPENCV = """
+import cv2, numpy, dsm_native.mp as mp
+
+def resize():
+    cv2.resize(numpy.ones((2000, 2000, 3), "u1"), (3000, 3000))
+    return cv2.getNumThreads()
+
+cv2.setNumThreads(3)
+for threads in 1, 2, 3, 4:
+    resize()
+    with mp.get_context("fork").Pool(1, threads_per_worker=threads) as pool:
+        print(pool.apply_async(resize).get(60))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +58,8 @@ def python():
     folder = ROOT / "build/models" / sys.implementation.cache_tag
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/*/site-packages")
-    (packages / "outer.pth").write_text(sysconfig.get_path("purelib"))
+    outer = [path for path in sys.path if path.endswith("-packages")]
+    (packages / "outer.pth").write_text("\n".join(outer))
     install = [folder / "bin/python", "-m", "pip", "install", "-q", "--group", "torch", *LIBRARIES]
     subprocess.run(install, cwd=ROOT, check=True)
     return folder / "bin/python"
@@ -88,3 +101,7 @@ def test_state_dict_gives_the_same_hidden_states_after_a_restart(run):
 def test_whole_model_in_a_file_is_reported(run):
     ran = run("-c", BERT + "dsm.open_frozen('model.frozen', build=train, allow_pickle=True)")
     assert "holds a whole BertModel" in ran.stderr
+
+
+def test_forked_worker_can_use_opencv_after_its_parent(run):
+    assert run("-c", OPENCV).stdout.split() == ["1", "1", "3", "4"]
