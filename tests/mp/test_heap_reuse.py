@@ -1,6 +1,7 @@
 """A worker reuses its freed memory, instead of faulting the same pages in for each call."""
 
 import os
+import sys
 
 import pytest
 from processes import run
@@ -18,6 +19,7 @@ print(faults[-1] - faults[1])
 
 
 @pytest.mark.skipif("LD_PRELOAD" in os.environ, reason="a sanitizer replaces the allocator")
+@pytest.mark.skipif("t" in sys.abiflags, reason="mimalloc frees pages after a delay")
 @pytest.mark.parametrize(("threads", "parts"), [(None, 8), (1, 0)])
 def test_repeated_call_causes_few_page_faults(threads, parts):
     ended = run(SOURCE.format(threads=threads, parts=parts))
