@@ -1,7 +1,7 @@
 """A shared-memory store and task pool for Python processes on one Linux machine.
 
 For a parallel script, import `dsm_native.mp` in place of `multiprocessing`. `freeze` gives all its
-workers one read-only copy of a table or model, and `share` one writable copy of an array.
+workers one read-only copy of a table or a frame, and `share` one writable copy of an array.
 
 A cluster holds named regions of objects, caches, arrays, locks and queues, replicated across its
 node processes. A completed write survives SIGKILL of any process at any instruction.
