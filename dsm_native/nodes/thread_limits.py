@@ -50,6 +50,11 @@ _BLIS_CONTROL = (
     "BLIS_NUM_THREADS",
     [("bli_thread_get_num_threads", "bli_thread_set_num_threads")],
 )
+_MODULE_SETTERS = {
+    "torch": "set_num_threads",
+    "numexpr": "set_num_threads",
+    "pyarrow": "set_cpu_count",
+}
 _MODULE_CONTROLS = {
     "numba": (NUMBA, "get_num_threads", "set_num_threads"),
     "numexpr": ("NUMEXPR_NUM_THREADS", "get_num_threads", "set_num_threads"),
@@ -99,9 +104,9 @@ def set_threads(count: int) -> None:
             # That call restarts all threads of a forked OpenBLAS, which then spin for a while.
             if is_alone and hasattr(library, "blas_thread_shutdown_"):
                 library.blas_thread_shutdown_()
-    for name in ("torch", "numexpr"):
+    for name, setter in _MODULE_SETTERS.items():
         with contextlib.suppress(KeyError, AttributeError):
-            sys.modules[name].set_num_threads(count)
+            getattr(sys.modules[name], setter)(count)
     with contextlib.suppress(KeyError, AttributeError):
         # OpenCV would wait forever to end threads that a fork has lost. With 0, it ignores them.
         cv2 = sys.modules["cv2"]

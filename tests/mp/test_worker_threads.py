@@ -96,6 +96,7 @@ with mp.ProcessPoolExecutor(1) as outer:
     ("module", "work", "getter"),
     [
         ("torch", "torch.ones(1 << 20).exp()", "torch.get_num_threads()"),
+        ("pyarrow", "pyarrow.table({'a': [1]}).sort_by('a')", "pyarrow.cpu_count()"),
         ("numba", "None", "numba.njit(lambda: numba.get_num_threads())()"),
         ("numpy", "numpy.eye(300) @ numpy.eye(300)", "threadpool_info()[0]['num_threads']"),
     ],
