@@ -21,6 +21,7 @@ from dsm_native._typing import Any
 
 COPIED_BYTES_WARNING = 1 << 20  # native code has the same number as MEASURED_BYTES_MIN
 _CHECKS_MAX = 64  # for each power of two, so that a data set of large values is not read slowly
+_ARRAY_SPEEDUP = 64  # about the bytes of arrays that are copied while one of a pickle is loaded
 
 _checked_lengths: dict[int, set[int]] = {}
 
@@ -135,8 +136,10 @@ def measure_stored(value: Any) -> int:
 def check_item(value: Any, stream: bytes, buffers: list[memoryview], is_streamed: bool) -> None:
     """Report a large instance in a frozen container, if each read would copy much of it."""
     sizes = Sizes(sum(map(len, buffers)), len(stream))
+    # A long pickle is reported anyway, and loading it would take several times as long as freezing.
+    is_cheap = sizes.pickled <= max(COPIED_BYTES_WARNING, sizes.shared // _ARRAY_SPEEDUP)
     # Outside shared memory, the trial would copy the tensors.
-    if sizes.shared and b"numpy" in stream and b"rebuild_tensor" not in stream:
+    if is_cheap and sizes.shared and b"numpy" in stream and b"rebuild_tensor" not in stream:
         with suppress(Exception):  # the first read raises it
             sizes = _load(stream, [buffer.toreadonly() for buffer in buffers])[1]
     if sizes.pickled > COPIED_BYTES_WARNING // 4 or sizes.is_mostly_private():

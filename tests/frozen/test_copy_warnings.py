@@ -125,6 +125,12 @@ def test_shared_objects_are_not_reported(share, library, caplog):
     assert not caplog.records
 
 
+def test_item_that_is_mostly_a_pickle_is_reported_without_loading_it(monkeypatch, caplog):
+    monkeypatch.setattr(Tokenizer, "__setstate__", lambda *_: pytest.fail("it was loaded"))
+    dsm.freeze([SimpleNamespace(tokenizer=Tokenizer(), weights=np.ones(10_000))])
+    assert OPTION in caplog.text
+
+
 @pytest.mark.parametrize("stream", [list, dict])
 def test_stream_is_not_referred_to_the_option_that_it_refuses(stream, tmp_path, caplog):
     dsm.save_frozen(tmp_path / "models", iter([("name", Tokenizer())]), stream=stream)
