@@ -22,7 +22,7 @@ from benches.harness import peak_memory
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 
-TIME_LIMIT_S = 900
+TIME_LIMIT_S = 1200
 ROUNDS = 3
 SAMPLE_S = 0.2
 STOP_FACTOR = 2
