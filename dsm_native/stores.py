@@ -22,6 +22,7 @@ from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.values.literals import parse_literal
+from dsm_native._native.values.pickles import call_copying
 from dsm_native.exceptions import UsageError
 
 _PLAIN = (str, int, float, bytes, type(None))
@@ -298,7 +299,7 @@ class Redis(_Store):
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store all items atomically, with one command."""
         pairs = itertools.chain(iterate_pairs(other), more.items())
-        if items := {self._name(key): pickle.dumps(value, 5) for key, value in pairs}:
+        if items := {self._name(key): _pickle(value) for key, value in pairs}:
             self._client.mset(items)
 
     def clear(self) -> None:
@@ -387,4 +388,8 @@ def _value(value: Any) -> tuple[Any, bool]:
     # SQLite would store NaN as NULL.
     plain = type(value) in _PLAIN and (type(value) is not int or value in _INTEGERS)
     plain = plain and value == value and not (type(value) is str and _SURROGATE.search(value))
-    return (value, False) if plain else (pickle.dumps(value, 5), True)
+    return (value, False) if plain else (_pickle(value), True)
+
+
+def _pickle(value: Any) -> bytes:
+    return call_copying(pickle.dumps, value, 5)

@@ -24,7 +24,7 @@ def write_source(source, count):
 def read_papers(source):
     print("building the table")
     with source.open() as lines:
-        for paper in map(json.loads, lines):
+        for paper in map(json.loads, filter(str.strip, lines)):
             yield paper["id"], paper
 
 

@@ -1,4 +1,4 @@
-"""One program of streams.py: _stream_job.py JOB STORE FOLDER COPIES.
+"""One program of streams.py or options.py: _stream_job.py JOB STORE FOLDER COPIES.
 
 It imports only what its store needs, because its time and memory include the start of Python.
 """
@@ -56,10 +56,10 @@ def build_sqlite(path, records):
 
 def open_table(store, path):
     """Return a function that looks a record up."""
-    if store == "ours":
+    if store.startswith("ours"):
         import dsm_native as dsm
 
-        return dsm.open_frozen(path).__getitem__
+        return dsm.open_frozen(path, readahead=store == "ours").__getitem__
     import lmdb
 
     options = {"subdir": False, "readonly": True, "lock": False, "readahead": store == "lmdb"}

@@ -362,6 +362,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "frozen_peers": partial(format_part, "frozen.peers"),
     "frozen_files": partial(format_part, "frozen.files"),
     "frozen_streams": partial(format_part, "frozen.streams"),
+    "frozen_options": partial(format_part, "frozen.options"),
     "frozen_growth": partial(format_part, "frozen.growth"),
     "frozen_objects": partial(format_part, "frozen.objects"),
     "frozen_records": partial(format_part, "frozen.records"),

@@ -6,6 +6,8 @@ error. Routine events use `health.log.get_logger` instead, which stays silent wi
 
 from __future__ import annotations
 
+import sys
+
 from dsm_native._base.threads import importing
 
 _reported: dict[object, object] = {}
@@ -26,3 +28,9 @@ def warn(message: str, *arguments: object, once: object = None) -> None:
         import logging  # slow to import
 
     logging.getLogger("dsm_native").warning(message, *arguments, stacklevel=2)
+
+
+def inform(message: str, *arguments: object) -> None:
+    """Log at the level INFO. No handler can exist before the program has imported `logging`."""
+    if hasattr(logging := sys.modules.get("logging"), "getLogger") and logging is not None:
+        logging.getLogger("dsm_native").info(message, *arguments, stacklevel=2)

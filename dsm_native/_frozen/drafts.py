@@ -4,6 +4,9 @@ The writer creates a *draft* with a fixed name beside the file, locks it, fills 
 Only the holder of a draft's lock renames or removes it. A draft that still has its name when
 another process gets the lock was abandoned, and that process removes it. A kill thus leaves the old
 file, and at most one draft until the next write.
+
+That needs a lock which excludes all writers. On a shared file system, and where `flock` fails, each
+writer has a draft of its own instead (shared_drafts.py).
 """
 
 from __future__ import annotations
@@ -14,17 +17,25 @@ import fcntl
 import os
 import stat
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
+from dsm_native._base.file_systems import is_local, refresh_path
+from dsm_native._base.log import inform
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.threads import sleep
+from dsm_native._frozen.nfs_files import Replacement, may_have_remote_readers
 from dsm_native._native.arrays.files import may_chown
 from dsm_native.exceptions import UsageError
 
-_NAME_BYTES_MAX = 240
-_PAUSE_S_MAX = 0.02
+T = TypeVar("T")
 
-_open: dict[int, tuple[int, str]] = {}  # the thread and the path of each descriptor of a draft
+_NAME_BYTES_MAX = 240
+_TRY_LOCK = fcntl.LOCK_EX | fcntl.LOCK_NB
+_NO_LOCK_ERRORS = errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM
+_PAUSE_S_MAX, _SHARED_PAUSE_S_MAX = 0.02, 0.25
+
+_open: dict[int, tuple[int, str]] = {}  # the thread and the target of each descriptor of a lock
 
 
 def _close_in_child() -> None:
@@ -36,16 +47,22 @@ def _close_in_child() -> None:
 os.register_at_fork(after_in_child=_close_in_child)
 
 
+class _NoLocksError(Exception):
+    """The file system or a sandbox refuses `flock`."""
+
+
 class Draft:
     """An empty file that only this thread may write, and that can replace its target."""
 
     def __init__(self, descriptor: int, path: str, target: str) -> None:
         self.descriptor, self.path, self._target = descriptor, path, target
         new = os.fstat(descriptor)
-        self._mode = new.st_mode & 0o666
+        self._mode, self._old_inode = new.st_mode & 0o666, None
+        is_watched = may_have_remote_readers(os.path.dirname(target))
+        self._replacement = Replacement(target) if is_watched else None
         with contextlib.suppress(OSError):  # there is no old file, or this user is not in its group
             old = os.stat(target)
-            self._mode = old.st_mode & 0o666
+            self._mode, self._old_inode = old.st_mode & 0o666, old.st_ino
             if old.st_gid != new.st_gid and may_chown():
                 os.fchown(descriptor, -1, old.st_gid)
         self._set_mode(self._mode | 0o600)  # a private file stays private
@@ -60,11 +77,31 @@ class Draft:
         with contextlib.suppress(OSError):  # the file system may have fixed modes
             os.fchmod(self.descriptor, mode)
 
-    def publish(self) -> None:
-        """Replace the target. After a power failure, it is either the old file or the new one."""
+    def is_overtaken(self) -> bool:
+        """Return whether a writer that the lock did not exclude has replaced the target."""
+        refresh_path(self._target)
+        with contextlib.suppress(OSError):
+            return os.stat(self._target).st_ino != self._old_inode
+        return False
+
+    def remove_spare(self, path: str) -> None:
+        """Remove another version of the target, if it exists."""
+        if self._replacement and os.path.exists(path):
+            self._replacement.retire(path)
+        with contextlib.suppress(OSError):
+            os.unlink(path)
+
+    def flush(self) -> None:
+        """Write the finished draft to the disk."""
         self._set_mode(self._mode & 0o444)  # a write to a mapped file would kill its readers
         os.fsync(self.descriptor)
-        os.rename(self.path, self._target)
+
+    def publish(self) -> None:
+        """Replace the target after `flush`. A power failure leaves the old file or the new one."""
+        if self._replacement:
+            self._replacement.rename(self.path)
+        else:
+            os.rename(self.path, self._target)
         with contextlib.suppress(OSError):  # the file is in place, and some directories refuse this
             directory = os.open(os.path.dirname(self._target), os.O_RDONLY)
             try:
@@ -79,22 +116,42 @@ def claim_draft(path: str) -> Iterator[Draft | None]:
 
     A symbolic link stays, and its target is replaced.
     """
-    folder, name = os.path.split(target := os.path.realpath(path))
+    target = os.path.realpath(path)
     with contextlib.suppress(FileNotFoundError):
         if not stat.S_ISREG(os.stat(target).st_mode):
             raise UsageError(
                 f"cannot replace {path!r}: it is not a regular file; pass another path"
             )
-    location = os.path.join(folder, f".{os.fsdecode(os.fsencode(name)[:_NAME_BYTES_MAX])}.draft")
-    if (user := (threading.get_ident(), location)) in _open.copy().values():
+    if (user := (threading.get_ident(), target)) in _open.copy().values():
         raise UsageError(f"cannot write {path!r} within its own `build`; return the value instead")
+    with contextlib.ExitStack() as stack:
+        try:
+            claim = _claim_fixed if is_local(os.path.dirname(target)) else _claim_own
+            draft = stack.enter_context(claim(target, user))
+        except _NoLocksError:
+            draft = stack.enter_context(_claim_own(target, user))
+        yield draft
+
+
+@contextlib.contextmanager
+def _claim_fixed(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
+    folder, name = os.path.split(target)
+    location = os.path.join(folder, f".{os.fsdecode(os.fsencode(name)[:_NAME_BYTES_MAX])}.draft")
     descriptor, is_new = _open_draft(location)
     if descriptor is None:
         yield None
         return
     _open[descriptor], pid, is_locked = user, os.getpid(), False
     try:
-        _wait_for_lock(descriptor)
+        try:
+            _poll(lambda: fcntl.flock(descriptor, _TRY_LOCK), target, _PAUSE_S_MAX)
+        except OSError as error:
+            if error.errno not in _NO_LOCK_ERRORS:
+                raise
+            if is_new:
+                with contextlib.suppress(OSError):
+                    os.unlink(location)
+            raise _NoLocksError from error
         is_locked = True
         if is_new and _has_name(descriptor, location):
             with contextlib.closing(Draft(descriptor, location, target)) as draft:
@@ -107,9 +164,39 @@ def claim_draft(path: str) -> Iterator[Draft | None]:
                 if is_locked and _has_name(descriptor, location):
                     os.unlink(location)
             finally:
-                fcntl.flock(descriptor, fcntl.LOCK_UN)  # also for a child that C code has forked
+                if is_locked:  # also for a child that C code has forked
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)
                 del _open[descriptor]
                 os.close(descriptor)
+
+
+@contextlib.contextmanager
+def _claim_own(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
+    from dsm_native._frozen.shared_drafts import WriterLock, name_draft
+
+    lock, has_waited = _poll(lambda: WriterLock(target), target, _SHARED_PAUSE_S_MAX)
+    pid, descriptor = os.getpid(), None
+    if lock.descriptor is not None:
+        _open[lock.descriptor] = user
+    try:
+        if has_waited:
+            yield None
+            return
+        location = name_draft(target, lock.is_global)
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+        _open[descriptor := move_above_streams(os.open(location, flags, 0o666))] = user
+        with contextlib.closing(Draft(descriptor, location, target)) as draft:
+            yield draft
+    finally:
+        if os.getpid() == pid:
+            if descriptor is not None:
+                del _open[descriptor]
+                with contextlib.suppress(OSError):  # NFS may repeat the error of a write
+                    os.close(descriptor)
+                with contextlib.suppress(OSError):  # it has been published
+                    os.unlink(location)
+            _open.pop(-1 if lock.descriptor is None else lock.descriptor, None)
+            lock.release()
 
 
 def _open_draft(location: str) -> tuple[int | None, bool]:
@@ -120,7 +207,7 @@ def _open_draft(location: str) -> tuple[int | None, bool]:
     flags = os.O_NOFOLLOW | os.O_NONBLOCK
     try:
         try:
-            return move_above_streams(os.open(location, flags | os.O_RDWR)), False  # for NFS
+            return move_above_streams(os.open(location, flags | os.O_RDWR)), False
         except OSError as error:
             if error.errno not in (errno.EACCES, errno.EROFS):
                 raise
@@ -129,15 +216,19 @@ def _open_draft(location: str) -> tuple[int | None, bool]:
         return None, False
 
 
-def _wait_for_lock(descriptor: int) -> None:
-    """Poll, because under gevent the holder may be another greenlet of this thread."""
-    pause = 0.001
+def _poll(lock: Callable[[], T], target: str, pause_s_max: float) -> tuple[T, bool]:
+    """Return the first lock, and whether it took several attempts.
+
+    This must not block, because under gevent the holder may be another greenlet of this thread.
+    """
+    pause, has_waited = 0.001, False
     while True:
         with contextlib.suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return
+            return lock(), has_waited
+        if not has_waited:
+            inform("waiting for another writer of the frozen file %r", target)
         sleep(pause)
-        pause = min(2 * pause, _PAUSE_S_MAX)
+        pause, has_waited = min(2 * pause, pause_s_max), True
 
 
 def _has_name(descriptor: int, location: str) -> bool:

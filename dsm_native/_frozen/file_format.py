@@ -7,19 +7,20 @@ it imports little.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import struct
 import sys
 
 from dsm_native._base.standard_streams import move_above_streams
-from dsm_native._native.arrays.files import OwnedDescriptor
+from dsm_native._native.arrays.files import OwnedDescriptor, is_on_nfs
 from dsm_native._native.frozen import frozen
 from dsm_native._native.hooks import resolve
 from dsm_native._native.values.script_names import frozen_names
 from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import DiskFile, reducers
-from dsm_native.exceptions import CorruptError, NewerFormatError, UsageError
+from dsm_native.exceptions import CorruptError, NewerFormatError, SystemCallError, UsageError
 
 MAGIC = b"\x89DSMFRZ\n"
 FORMAT = 1
@@ -28,6 +29,7 @@ HEADER = struct.Struct("<8sQQQQ16x")
 HEADER_BYTES = HEADER.size + 8  # with its own hash
 CHUNK_BYTES = 1 << 18  # of `hash_file`
 _MANIFEST_BYTES_MAX = 1 << 30
+_LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 
 _FIELDS = {
     "image": tuple,
@@ -45,10 +47,41 @@ _FIELDS = {
     "modules": list,
     "environments": list,
     "is_suspect": bool,
+    "code_changed_ns": int | None,
 }
-# For the keys that `save_frozen` and version 0.6.0 omit.
-_DEFAULTS = {"directory": "", "places": [], "modules": [], "environments": [], "is_suspect": False}
+# For the keys that `save_frozen` and earlier versions omit.
+_DEFAULTS: dict[str, Any] = {"directory": "", "places": [], "modules": [], "environments": []}
+_DEFAULTS |= {"is_suspect": False, "code_changed_ns": None}
 _SOURCE_FIELDS = str, int, int | None, tuple | None
+
+
+class _MissingFileError(SystemCallError, FileNotFoundError):
+    """A file or a directory does not exist."""
+
+
+class _DeniedFileError(SystemCallError, PermissionError):
+    """A file cannot be read, or a directory cannot be written."""
+
+
+class ExplainingErrors:
+    """Adds the operation to the errors of system calls in a block."""
+
+    def __init__(self, action: str, path: str) -> None:
+        self._action, self._path = action, path
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if not isinstance(error, OSError) or isinstance(error, SystemCallError) or not error.errno:
+            return
+        kind = SystemCallError
+        if error.errno == errno.ENOENT:
+            kind = _MissingFileError
+        elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+            kind = _DeniedFileError
+        message = f"cannot {self._action} the frozen file {self._path!r}: {error.strerror}"
+        raise kind(error.errno, message, error.filename) from None
 
 
 def hash_file(descriptor: int, offset: int = 0) -> int:
@@ -62,9 +95,18 @@ def hash_file(descriptor: int, offset: int = 0) -> int:
     return code
 
 
-def is_auxiliary(name: str) -> bool:
-    """Return whether a base name is that of a file which accompanies a frozen one."""
-    return name.startswith(".") and name.endswith((".draft", ".stamps", ".spare"))
+def read_status(path: str, refreshed: set[str] | None = None) -> os.stat_result:
+    """Return the current status of an absolute path. `refreshed` is passed to `refresh_path`."""
+    try:
+        status = os.stat(path)
+        if not is_on_nfs(path, status.st_dev):
+            return status
+    except FileNotFoundError:  # NFS also caches that a name is missing
+        pass
+    from dsm_native._base.file_systems import refresh_path
+
+    refresh_path(path, refreshed)
+    return os.stat(path)
 
 
 def open_regular(path: str) -> OwnedDescriptor | None:
@@ -74,8 +116,25 @@ def open_regular(path: str) -> OwnedDescriptor | None:
     return OwnedDescriptor(move_above_streams(os.open(path, os.O_RDONLY | os.O_NONBLOCK)))
 
 
+def _needs_hold(path: str) -> bool:
+    """Return whether a regular file is on NFS, or would be if it existed."""
+    try:
+        status = os.stat(path)
+    except FileNotFoundError:
+        path = os.path.realpath(path)
+        while not os.path.exists(path):
+            path = os.path.dirname(path)
+        return is_on_nfs(path, os.stat(path).st_dev)
+    return stat.S_ISREG(status.st_mode) and is_on_nfs(path, status.st_dev)
+
+
 class FrozenFile:
     """An open file with a valid header and manifest. Messages call it `path`.
+
+    Args:
+        location: The absolute path.
+        path: The path as the user has given it.
+        is_read: False if only the manifest is needed. It may then come from the cache of NFS.
 
     Raises:
         UsageError: If it is another kind of file.
@@ -83,12 +142,20 @@ class FrozenFile:
         NewerFormatError: If a later release is needed.
     """
 
-    def __init__(self, location: str, path: str) -> None:
-        self.path = path
-        if (descriptor := open_regular(location)) is None:
+    def __init__(self, location: str, path: str, is_read: bool = True) -> None:
+        self.location, self.path, self._hold = location, path, None
+        if is_read and _needs_hold(location):
+            from dsm_native._frozen.nfs_files import open_held
+
+            descriptor, self._hold = open_held(location)
+        elif (regular := open_regular(location)) is not None:
+            descriptor = regular
+        else:
             raise self._refuse_foreign()
-        self._descriptor, self._length = descriptor, os.fstat(descriptor.number).st_size
-        start, self._hash = self._read_header()
+        if not stat.S_ISREG((status := os.fstat(descriptor.number)).st_mode):
+            raise self._refuse_foreign()
+        self._descriptor, self._length = descriptor, status.st_size
+        start, self.code = self._read_header()
         data = os.pread(descriptor.number, min(self._length - start, _MANIFEST_BYTES_MAX), start)
         image = frozen.open_image(data, False, path)
         if not image.is_plain:
@@ -111,6 +178,11 @@ class FrozenFile:
         header = os.pread(self._descriptor.number, HEADER_BYTES, 0)
         expected = frozen.hash_bytes(MAGIC + header[len(MAGIC) : HEADER.size]).to_bytes(8, "little")
         is_intact = header[HEADER.size :] == expected
+        if header.startswith(_LFS_POINTER):
+            raise UsageError(
+                f"cannot open {self.path!r}: it is a Git LFS pointer, and not a frozen file; run "
+                "`git lfs pull` to download its content"
+            )
         if not MAGIC.startswith(header[: len(MAGIC)]) and not is_intact:
             raise self._refuse_foreign()
         if len(header) < HEADER_BYTES:
@@ -148,23 +220,31 @@ class FrozenFile:
 
     def verify(self) -> None:
         """Raise CorruptError unless all bytes are as they were written."""
-        if hash_file(self._descriptor.number, HEADER_BYTES) != self._hash:
+        if hash_file(self._descriptor.number, HEADER_BYTES) != self.code:
             raise self._fail("it does not match its checksum")
 
-    def map(self) -> memoryview:
+    def map(self, readahead: bool) -> memoryview:
         """Return the bytes of the file in a new mapping, whose writes are private."""
-        return memoryview(DiskFile(self._descriptor, self._length).map_extent(0)).toreadonly()
+        self._has_readahead = readahead
+        file = DiskFile(self._descriptor, self._length, None, self._hold, readahead)
+        return memoryview(file.map_extent(0)).toreadonly()
 
-    def load(self, memory: memoryview, allow_pickle: bool) -> Any:
-        """Return the value in a result of `map`."""
+    def open_image(self, memory: memoryview, allow_pickle: bool) -> frozen.Image:
+        """Return the image in a result of `map`."""
         manifest = self.manifest
         if not allow_pickle and (part := manifest["needs_pickle"]) is not None:
             raise resolve("frozen_pickles").refuse_pickle(self.path, part)
-        image = frozen.open_image(self._cut(memory, manifest["image"]), False, self.path)
+        section = self._cut(memory, manifest["image"])
+        image = frozen.open_image(section, False, self.path, self._has_readahead)
         if not allow_pickle and not image.is_plain:
             raise resolve("frozen_pickles").refuse_pickle(self.path, "its objects")
         if allow_pickle:
             frozen_names.update(manifest["main_names"])
+        return image
+
+    def load(self, memory: memoryview, image: frozen.Image, allow_pickle: bool) -> Any:
+        """Return the value, given the results of `map` and `open_image`."""
+        manifest = self.manifest
         root = frozen.read_root(image)
         if manifest["pickle"] is None and "numpy" not in sys.modules:
             return root  # `refer_for_child` passes views to a new process without a patch
@@ -195,6 +275,8 @@ class FrozenFile:
         if not HEADER_BYTES <= start <= start + length <= len(memory):
             raise self._fail("a section is outside the file")
         part = memory[start : start + length]
+        if code is not None and not self._has_readahead:
+            frozen.fetch_buffer(part)
         if code is not None and frozen.hash_bytes(part) != code:
             raise self._fail(f"the section at {start:,} does not match its checksum")
         return part

@@ -5,13 +5,12 @@ Opening a current file takes no lock, and imports none of the code that builds o
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from dsm_native._base.log import warn
+from dsm_native._base.log import inform, warn
 from dsm_native._frozen.build_options import BuildOptions
-from dsm_native._frozen.file_format import FrozenFile
+from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
 from dsm_native._frozen.sources import (
     Comparison,
     Record,
@@ -20,6 +19,7 @@ from dsm_native._frozen.sources import (
     inspect_sources,
     record_sources,
 )
+from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
 from dsm_native._native.parsing import AnyPath, is_path, parse_path
 from dsm_native._typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
@@ -27,13 +27,13 @@ from dsm_native.exceptions import (
     ArgumentTypeError,
     CorruptError,
     DSMError,
-    SystemCallError,
     UsageError,
 )
 
 if TYPE_CHECKING:
     from typing import Literal
 
+    from dsm_native._frozen.drafts import Draft
     from dsm_native._frozen.file_writer import Contents
 
 K = TypeVar("K")
@@ -42,37 +42,8 @@ _Sources: TypeAlias = AnyPath | Iterable[AnyPath]
 _Progress: TypeAlias = bool | Callable[[int], object] | None
 
 
-class _MissingFileError(SystemCallError, FileNotFoundError):
-    """A file or a directory does not exist."""
-
-
-class _DeniedFileError(SystemCallError, PermissionError):
-    """A file cannot be read, or a directory cannot be written."""
-
-
 class _EmptyBuildError(Exception):
     """Stops a build whose empty result would replace data."""
-
-
-class _ExplainingErrors:
-    """Adds the operation to the errors of system calls in a block."""
-
-    def __init__(self, action: str, path: str) -> None:
-        self._action, self._path = action, path
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        if not isinstance(error, OSError) or isinstance(error, SystemCallError) or not error.errno:
-            return
-        kind = SystemCallError
-        if error.errno == errno.ENOENT:
-            kind = _MissingFileError
-        elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-            kind = _DeniedFileError
-        message = f"cannot {self._action} the frozen file {self._path!r}: {error.strerror}"
-        raise kind(error.errno, message, error.filename) from None
 
 
 def save_frozen(
@@ -112,13 +83,14 @@ def save_frozen(
     from dsm_native._frozen.file_writer import write_draft
 
     path, options = parse_path("path", path), BuildOptions(attributes, exclude, stream, progress)
-    explaining = _ExplainingErrors("save", path)
+    explaining = ExplainingErrors("save", path)
     with ExitStack() as stack:
         with explaining:
             while (draft := stack.enter_context(claim_draft(path))) is None:
                 stack.close()
         write_draft(draft, explaining, value, options, lambda _: {"version": None, "sources": []})
         with explaining:
+            draft.flush()
             draft.publish()
 
 
@@ -127,32 +99,35 @@ def open_frozen(
     path: AnyPath, *, build: Callable[[], Mapping[K, T] | Iterable[tuple[K, T]]],
     stream: type[dict[Any, Any]], sources: _Sources = (), version: str | None = None,
     allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+    by_path: bool = False, readahead: bool = True,
 ) -> FrozenDict[K, T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], Iterable[T]],
     stream: type[list[Any]], sources: _Sources = (), version: str | None = None,
     allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+    by_path: bool = False, readahead: bool = True,
 ) -> FrozenList[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], Iterable[T]],
     stream: type[set[Any]], sources: _Sources = (), version: str | None = None,
     allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+    by_path: bool = False, readahead: bool = True,
 ) -> FrozenSet[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], dict[K, T]], attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
     allow_pickle: bool = False, verify: bool = False, stream: None = None,
-    progress: _Progress = False,
+    progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> FrozenDict[K, T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], list[T]], attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
     allow_pickle: bool = False, verify: bool = False, stream: None = None,
-    progress: _Progress = False,
+    progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> FrozenList[T]: ...  # fmt: skip
 @overload
 def open_frozen(
@@ -160,21 +135,21 @@ def open_frozen(
     attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
     allow_pickle: bool = False, verify: bool = False, stream: None = None,
-    progress: _Progress = False,
+    progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> FrozenSet[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], T], attributes: bool = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
     allow_pickle: bool = False, verify: bool = False, stream: None = None,
-    progress: _Progress = False,
+    progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> T: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: None = None, attributes: bool = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
     allow_pickle: bool = False, verify: bool = False, stream: type | None = None,
-    progress: _Progress = False,
+    progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> Any: ...  # fmt: skip
 def open_frozen(
     path: AnyPath,
@@ -188,6 +163,8 @@ def open_frozen(
     verify: bool = False,
     stream: type | None = None,
     progress: _Progress = False,
+    by_path: bool = False,
+    readahead: bool = True,
 ) -> Any:
     """Map a frozen file, and return what `freeze` gives for its value.
 
@@ -211,6 +188,10 @@ def open_frozen(
         stream: `dict`, `list` or `set`, if `build` returns an iterable of the items. As with
             `save_frozen`, the file may then exceed the memory. A change causes a new build.
         progress: True to show a bar during a streamed build, or a function as for `save_frozen`.
+        by_path: Whether the pickle of a frozen container holds only the file's path, as joblib and
+            the standard pools need. The receiver must find the same file there.
+        readahead: False to read only the needed pages from the disk. That speeds up random lookups
+            in a file that is not cached, and slows down scans.
 
     Returns:
         A `FrozenDict`, `FrozenList` or `FrozenSet`, or an object of the value's own type.
@@ -230,9 +211,13 @@ def open_frozen(
         )
     if version is not None and not isinstance(version, str):
         raise ArgumentTypeError(f"version must be a str or None, not {version!r}")
+    for name, option in ("by_path", by_path), ("readahead", readahead):
+        if type(option) is not bool:
+            raise ArgumentTypeError(f"{name} must be True or False, not {option!r:.80}")
     request = _Request(parse_path("path", path), _parse_sources(sources), version)
     request.options = BuildOptions(attributes, exclude, stream, progress)
     request.allow_pickle, request.verify = allow_pickle, verify
+    request.by_path, request.readahead = by_path, readahead
     request.has_iterator = isinstance(sources, Iterator)
     return request.open() if build is None else request.open_or_build(build)
 
@@ -260,20 +245,23 @@ class _Request:
     options: BuildOptions
     allow_pickle: bool
     verify: bool
+    by_path: bool
+    readahead: bool
     has_iterator: bool  # whether `sources` is an iterator, which `build` would find empty
 
     def __init__(self, path: str, sources: list[str], version: str | None) -> None:
         self._path, self._location = path, _make_absolute(path)
         self._sources, self._version = sources, version and str.__str__(version)
         self._directory = os.path.dirname(os.path.normpath(self._location))
-        # The last check has found either a file that cannot be loaded, or one that may still serve.
+        self._reason = ""  # for which the last check has called for a build
+        # That check has found either a file that cannot be loaded, or one that may still serve.
         self._failure: Exception | None = None
         self._fallback: tuple[FrozenFile, str] | None = None
         self._foreign: dict[str, Any] | None = None  # its manifest, if only the modules differ
 
     def open(self) -> Any:
         """Return the value of a file that must be current."""
-        with _ExplainingErrors("open", self._path):
+        with ExplainingErrors("open", self._path):
             file = FrozenFile(self._location, self._path)
             if change := self._find_change(file, can_build=False):
                 raise UsageError(
@@ -305,6 +293,11 @@ class _Request:
 
             if change := find_module_change(manifest["modules"], comparison):
                 self._foreign = self._foreign or manifest
+        if not change and can_build and manifest["code_changed_ns"] is not None:
+            from dsm_native._frozen.old_code import has_newer_code
+
+            if has_newer_code(self._location, manifest["code_changed_ns"]):
+                change = "it was built by a process that may have run older code"
         if can_build and manifest["is_suspect"] and not self.has_iterator:
             change = "it is empty, and was built with an iterator as `sources`"
         if change:
@@ -338,23 +331,31 @@ class _Request:
         spares = open_spares(self._location, self._path)
         return next((it for it in spares if not self._find_change(it, can_build=True)), None)
 
-    def _load(self, file: FrozenFile) -> Any:
-        with _ExplainingErrors("open", self._path):
+    def _load(self, file: FrozenFile, location: str | None = None) -> Any:
+        with ExplainingErrors("open", self._path):
             if self.verify:
                 file.verify()
-            memory = file.map()
-        return file.load(memory, self.allow_pickle)
+            memory = file.map(self.readahead)
+        image = file.open_image(memory, self.allow_pickle)
+        if self.by_path:
+            from dsm_native._frozen.path_references import refer_to_file
+
+            options = self.allow_pickle, self.readahead
+            image.reference = refer_to_file(file, location or file.location, *options)
+        return file.load(memory, image, self.allow_pickle)
 
     def _try_current(self) -> list[Any]:
         """Return a list with the value, or an empty one if the file must be built."""
         self._failure = self._fallback = self._foreign = None
+        self._reason = "it is missing"
         try:
-            with _ExplainingErrors("open", self._path):
+            with ExplainingErrors("open", self._path):
                 try:
                     file = FrozenFile(self._location, self._path)
                 except FileNotFoundError:
                     return []
-                if self._find_change(file, can_build=True):
+                if change := self._find_change(file, can_build=True):
+                    self._reason = change
                     if (spare := self._find_spare()) is None:
                         return []
                     file, self._foreign = spare, None
@@ -377,17 +378,8 @@ class _Request:
 
         from dsm_native._frozen.build_memory import read_private_bytes, release_growth
         from dsm_native._frozen.drafts import claim_draft
-        from dsm_native._frozen.file_writer import lacks_data, write_draft
-        from dsm_native._frozen.spares import update_spares
 
-        def describe(contents: Contents) -> dict[str, Any]:
-            if fallback and contents.lacks_data() and not lacks_data(self._load(fallback[0])):
-                raise _EmptyBuildError
-            origin = self._describe_origin(contents, sources, records)
-            environments = update_spares(self._location, self._foreign, origin["modules"])
-            return origin | {"environments": environments}
-
-        explaining = _ExplainingErrors("build", self._path)
+        explaining = ExplainingErrors("build", self._path)
         with ExitStack() as stack:
             try:
                 with explaining:
@@ -398,23 +390,46 @@ class _Request:
                 return [self._load_fallback(error)]
             if found := self._try_current():  # another process has just finished
                 return found
-            fallback = self._fallback
-            self._report_failure()
-            with explaining:
-                sources = inspect_sources(self._sources, self._location)
-                records = record_sources(sources)
+            started, reason = time.monotonic(), self._report_failure() or self._reason
+            inform("open_frozen() builds %r, because %s", self._path, reason)
             bytes_before = read_private_bytes()
-            try:
-                write_draft(draft, explaining, build(), self.options, describe)
-            except Exception as error:
-                if fallback and (found := self._try_old(*fallback, error)):
-                    return found
-                raise
+            if found := self._write(draft, build):
+                return found
             with explaining:
-                file = FrozenFile(draft.path, self._path)
-                draft.publish()
+                draft.flush()
+            # Another host may have finished first. Its jobs could lose a file that we replace.
+            if not (draft.is_overtaken() and (found := self._try_current())):
+                with explaining:
+                    file = FrozenFile(draft.path, self._path)
+                    draft.publish()
         release_growth(bytes_before)
-        return [self._load(file)]
+        seconds = time.monotonic() - started
+        inform("open_frozen() has built %r in %.2f s, because %s", self._path, seconds, reason)
+        return found or [self._load(file, self._location)]
+
+    def _write(self, draft: Draft, build: Callable[[], Any]) -> list[Any]:
+        """Fill the draft. Return a list with the old value if that must serve instead."""
+        from dsm_native._frozen.file_writer import lacks_data, write_draft
+        from dsm_native._frozen.spares import update_spares
+
+        def describe(contents: Contents) -> dict[str, Any]:
+            if fallback and contents.lacks_data() and not lacks_data(self._load(fallback[0])):
+                raise _EmptyBuildError
+            origin = self._describe_origin(contents, sources, records)
+            environments = update_spares(self._location, draft, self._foreign, origin["modules"])
+            return origin | {"environments": environments}
+
+        fallback, self._fallback = self._fallback, None
+        with (explaining := ExplainingErrors("build", self._path)):
+            sources = inspect_sources(self._sources, self._location)
+            records = record_sources(sources)
+        try:
+            write_draft(draft, explaining, build(), self.options, describe)
+        except Exception as error:
+            if fallback and (found := self._try_old(*fallback, error)):
+                return found
+            raise
+        return []
 
     def _try_old(self, file: FrozenFile, change: str, error: Exception) -> list[Any]:
         """Return a list with the old value after a failed build. It may be the only copy."""
@@ -448,8 +463,9 @@ class _Request:
         )  # fmt: skip
         return value
 
-    def _report_failure(self) -> None:
-        """Log why the old file cannot be loaded, and release it."""
+    def _report_failure(self) -> str | None:
+        """Log why the old file cannot be loaded, and release it. Return a reason for the build."""
+        reason = None if self._failure is None else "it cannot be loaded"
         if isinstance(self._failure, CorruptError):
             warn("open_frozen() builds a corrupt file again: %s", self._failure)
         elif self._failure is not None:
@@ -457,29 +473,34 @@ class _Request:
                 "open_frozen() builds %r again, because it cannot be unpickled: %s",
                 self._path, repr(self._failure),
             )  # fmt: skip
-        self._failure = self._fallback = None
+        self._failure = None
+        return reason
 
     def _describe_origin(
         self, contents: Contents, sources: list[Source], records: list[Record]
     ) -> dict[str, Any]:
         """Return the keys of the manifest that say when a finished build is out of date."""
+        from dsm_native._frozen.old_code import date_old_code
         from dsm_native._frozen.source_modules import record_modules
 
         for source in discard_changed(sources, records, self._location):
             warn(
                 "%r has changed during the build of %r, so the next open_frozen() builds that file "
-                "again", source, self._path,
+                "again; list no file that `build` writes", source, self._path,
             )  # fmt: skip
         if is_suspect := self.has_iterator and bool(sources) and contents.is_empty():
             warn(
                 "the build of %r gave an empty value, and open_frozen() had used up the iterator "
                 "in `sources` before it; pass a directory or a list as `sources`", self._path,
             )  # fmt: skip
+        modules = record_modules(contents.list_globals())
+        listed = [path for source in sources for path in source.list_files()]
         return {
             "version": self._version,
             "sources": records,
             "directory": self._directory,
             "places": _list_places(sources),
-            "modules": record_modules(contents.list_globals()),
+            "modules": modules,
+            "code_changed_ns": date_old_code(self._location, listed, [it[1] for it in modules]),
             "is_suspect": is_suspect,
         }

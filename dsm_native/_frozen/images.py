@@ -106,6 +106,8 @@ def _try_mapping(image: Image, part: memoryview) -> memoryview | None:
             file = extent.file.descriptor.number
             mapping: Any = SharedMapping(file, skipped + size, start - skipped, False)
             mapping.finalizer = extent
+            if not extent.file.has_readahead:
+                mapping.disable_readahead()
             return memoryview(mapping)[skipped:]
     if not 0 <= (offset := address - find_address(image)) < len(image.memory):
         offset = address - find_address(image.memory)  # it was read before `map_stored`
@@ -247,12 +249,21 @@ def _refer_to_part(view: View, image: Image, key: tuple[Any, ...]) -> Any:
 def _refer_to_image(image: Image) -> Any:
     extent = find_extent(address := find_address(image))
     assert extent is not None
-    return _open_in_file, (extent, address - extent.address, len(image.memory), image.path)
+    place = extent, address - extent.address, len(image.memory), image.path
+    return _open_in_file, (*place, image.reference.fields) if image.reference else place
 
 
-def _open_in_file(extent: Extent, offset: int, size: int, path: str | None = None) -> Image:
+def _open_in_file(
+    extent: Extent, offset: int, size: int, path: str | None = None, reference: Any = None
+) -> Image:
     extent.mark_frozen()
-    return open_image(extent.view(offset, size), type(extent.file) is not DiskFile, path)
+    is_trusted = type(extent.file) is not DiskFile
+    image = open_image(extent.view(offset, size), is_trusted, path, extent.file.has_readahead)
+    if reference is not None:
+        from dsm_native._frozen.path_references import PathReference
+
+        image.reference = PathReference(*reference)
+    return image
 
 
 def refer_for_child(view: View) -> Any:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from types import FunctionType
 
+from dsm_native._frozen.file_format import read_status
 from dsm_native._frozen.sources import Comparison, Record, Source, record_sources
 from dsm_native._typing import Any
 
@@ -88,7 +89,7 @@ def _is_exempt(name: str, path: str) -> bool:
 def _inspect_module(name: str, last_path: str = "") -> Source | None:
     try:
         path = _locate_module(name, last_path)
-        return Source(os.path.abspath(path), os.stat(path))
+        return Source(path := os.path.abspath(path), read_status(path)) if path else None
     except OSError:  # it is built in, is in an archive, or was removed
         return None
 

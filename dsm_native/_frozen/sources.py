@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import stat
 
-from dsm_native._frozen.file_format import hash_file, is_auxiliary, open_regular
+from dsm_native._frozen.file_format import hash_file, open_regular, read_status
 from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import hash_bytes
 from dsm_native.exceptions import UsageError
@@ -63,6 +63,10 @@ class Source:
         self.length, self.stamp = status.st_size, _get_stamp(status)
         self.changed_ns = status.st_ctime_ns
 
+    def list_files(self) -> list[str]:
+        """Return the paths of the regular files."""
+        return [self.path]
+
     def hash_content(self) -> int:
         """Read the source."""
         return _hash_source(self.path)
@@ -91,6 +95,9 @@ class _Directory(Source):
         self.file_count = len(files)
         self.stamp, self.layout = (stamp,), hash_fields(*self._files)
 
+    def list_files(self) -> list[str]:
+        return [os.path.join(self.path, file) for file in self._files]
+
     def hash_content(self) -> int:
         code = 0
         for file in self._files:
@@ -102,21 +109,28 @@ class _Directory(Source):
         return code
 
 
-def _inspect_source(path: str, location: str) -> Source:
-    status = os.stat(path)
+def _inspect_source(path: str, location: str, refreshed: set[str]) -> Source:
+    status = read_status(path, refreshed)
     return _Directory(path, location) if stat.S_ISDIR(status.st_mode) else Source(path, status)
 
 
 def inspect_sources(paths: list[str], location: str) -> list[Source]:
     """Return the sources of a frozen file, in an order that stays the same if they all move."""
-    sources = [_inspect_source(path, location) for path in {*paths} if not _is_own(path, location)]
+    refreshed: set[str] = set()
+    sources = [_inspect_source(it, location, refreshed) for it in _omit_outputs({*paths}, location)]
     return sorted(sources, key=lambda it: (it.name, it.layout or 0, it.path))
 
 
-def _is_own(path: str, location: str) -> bool:
-    """A glob may have listed the hidden files beside a frozen one."""
-    folder, _, name = path.rpartition("/")
-    return is_auxiliary(name) and os.path.samefile(folder or "/", os.path.dirname(location))
+def _omit_outputs(paths: set[str], location: str) -> set[str]:
+    """A glob may list what a build has written. Most names show at once that it has not."""
+    name = location.rpartition("/")[2]
+    endings = ".frozen", ".draft", ".stamps", ".spare", os.path.splitext(name)[1] or name
+    similar = [it for it in paths if it.endswith(endings) or "/.nfs" in it or "/.frozen-" in it]
+    if not similar:
+        return paths
+    from dsm_native._frozen.source_outputs import Outputs
+
+    return paths - {*filter(Outputs(location).has_path, similar)}
 
 
 def locate_beside(location: str, suffix: str) -> str:
@@ -228,10 +242,11 @@ def discard_changed(sources: list[Source], records: list[Record], location: str)
 
     A source that has its old content again counts too, because the build may have read another.
     """
-    changed = []
+    changed: list[str] = []
+    refreshed: set[str] = set()
     for index, old in enumerate(sources):
         try:
-            new = _inspect_source(old.path, location)
+            new = _inspect_source(old.path, location, refreshed)
         except FileNotFoundError:
             new = None
         if new is None or (new.length, new.stamp) != (old.length, old.stamp):

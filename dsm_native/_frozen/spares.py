@@ -14,8 +14,11 @@ from contextlib import suppress
 from dsm_native._frozen.file_format import FrozenFile
 from dsm_native._frozen.source_modules import Module
 from dsm_native._frozen.sources import hash_fields, locate_beside
-from dsm_native._typing import Any
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError
+
+if TYPE_CHECKING:
+    from dsm_native._frozen.drafts import Draft
 
 _ENVIRONMENTS_MAX = 8
 
@@ -27,20 +30,22 @@ def open_spares(location: str, path: str) -> Iterator[FrozenFile]:
             yield FrozenFile(spare, path)
 
 
-def update_spares(location: str, old: dict[str, Any] | None, modules: list[Module]) -> list[int]:
-    """Prepare to replace a file, and return the new `environments`. The caller holds the draft.
+def update_spares(
+    location: str, draft: Draft, old: dict[str, Any] | None, modules: list[Module]
+) -> list[int]:
+    """Prepare to replace a file, and return the new `environments`.
 
     `old` is the file's manifest if only its modules have called for the build.
     """
     spares, current = _locate_spares(location), _identify(modules)
     known: list[int] = old["environments"][-_ENVIRONMENTS_MAX:] if old else []
     if old and current in known and (replaced := _identify(old["modules"])) in known:
-        _remove(spare := spares[known.index(replaced)])
+        draft.remove_spare(spare := spares[known.index(replaced)])
         with suppress(OSError):
             os.link(os.path.realpath(location), spare)
         return known
     for spare in spares:
-        _remove(spare)
+        draft.remove_spare(spare)
     return [*known, current][-_ENVIRONMENTS_MAX:]
 
 
@@ -51,8 +56,3 @@ def _identify(modules: list[Module]) -> int:
 def _locate_spares(location: str) -> list[str]:
     target = os.path.realpath(location)
     return [locate_beside(target, f".{index}.spare") for index in range(_ENVIRONMENTS_MAX)]
-
-
-def _remove(spare: str) -> None:
-    with suppress(OSError):
-        os.unlink(spare)

@@ -31,7 +31,7 @@ class Stat:
         self.name, self.state = os.fsdecode(name), words[0].decode()
         self.parent, self.flags, self.cpu_time = read(4), read(9), read(14) + read(15)
         self.session, self.threads, self.start_time = read(6), read(20), read(22)
-        self.wait_channel, self.exit_code = read(35), read(52)
+        self.stack, self.wait_channel, self.exit_code = read(28), read(35), read(52)
         self.is_forked = bool(self.flags & _PF_FORKNOEXEC)
 
 

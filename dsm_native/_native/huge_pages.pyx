@@ -4,6 +4,7 @@ from cpython.buffer cimport PyBuffer_FillInfo
 from cpython.exc cimport PyErr_SetFromErrno
 from libc.stdint cimport uint8_t, uint64_t
 from libcpp cimport bool as cbool
+from posix.mman cimport MADV_RANDOM, madvise
 
 from dsm_native.exceptions import UsageError
 
@@ -49,6 +50,10 @@ cdef class SharedMapping:
     def address(self):
         """The address of the first byte."""
         return <size_t>self.start
+
+    def disable_readahead(self):
+        """Have a page fault read only its own page from the disk."""
+        madvise(self.start, self.length, MADV_RANDOM)
 
     def prefault(self, uint64_t offset, uint64_t length):
         """Back a range with huge pages where possible, and take its page faults in advance.

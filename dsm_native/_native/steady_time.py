@@ -32,6 +32,11 @@ def sleep(seconds: float) -> None:
     (current if is_green else sleep_thread)(seconds)
 
 
+def read_boot_date_ns() -> int:
+    """Return the date of the boot, by the clock that gives files their times."""
+    return _private.time_ns() - _private.clock_gettime_ns(_private.CLOCK_BOOTTIME)
+
+
 def time() -> float:
     """Return the date as the program sees it. A test may set it, so no wait may depend on it."""
     return _public.time()

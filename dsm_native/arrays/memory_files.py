@@ -38,8 +38,11 @@ from dsm_native._native.arrays.files import (
     read_available_bytes,
 )
 from dsm_native._native.huge_pages import SharedMapping
-from dsm_native._typing import Any
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import SystemCallError
+
+if TYPE_CHECKING:
+    from dsm_native._base.work_folders import Hold
 
 PATH_PREFIX = "/memfd:dsm-array-"
 DISK_PREFIX = "disk:"
@@ -75,6 +78,8 @@ class MemoryFile:
     """An open file of extents with equal lengths."""
 
     unused: Iterator[int]  # the indexes of the unused extents, in the creator
+    has_readahead = True
+    hold: Hold | None = None  # of a frozen file on NFS
 
     def __init__(self, descriptor: OwnedDescriptor, extent_bytes: int) -> None:
         self.descriptor, self.extent_bytes = descriptor, extent_bytes
@@ -109,12 +114,28 @@ class DiskFile(MemoryFile):
     """An open file that never changes. Each process maps it privately, as one frozen extent.
 
     Its `path` identifies the inode and the call that opened it, since its name may get a new file.
+    It also tells a receiver to hold the file, or to map it without readahead.
     """
 
-    def __init__(self, descriptor: OwnedDescriptor, length: int, path: str | None = None) -> None:
-        self.descriptor, self.extent_bytes = descriptor, length
-        self.path = path or identify_disk_file(descriptor.number) + urandom(12).hex()
-        self.is_packed, self.pending, self.is_original = False, set(), path is None
+    def __init__(
+        self,
+        descriptor: OwnedDescriptor,
+        length: int,
+        path: str | None = None,
+        hold: Hold | None = None,
+        has_readahead: bool = True,
+    ) -> None:
+        self.descriptor, self.extent_bytes, self.hold = descriptor, length, hold
+        self.is_packed, self.pending, self.needs_pin = False, set(), path is None and hold is None
+        if path is None:
+            options = "+held" * (hold is not None) + "+random" * (not has_readahead)
+            path = identify_disk_file(descriptor.number) + urandom(12).hex() + options
+        elif "+held" in path:
+            from dsm_native._base.work_folders import try_hold
+
+            folder = os.path.dirname(os.readlink(f"/proc/self/fd/{descriptor.number}"))
+            self.hold = try_hold(folder, os.fstat(descriptor.number).st_ino, False)
+        self.path, self.has_readahead = path, "+random" not in path
         _register(files, self.path, self)
 
     def map_extent(self, index: int, is_creator: bool = False) -> Extent:
@@ -128,6 +149,8 @@ class DiskFile(MemoryFile):
         extent: Extent = call_system("mmap", Extent, *arguments)
         extent.file, extent.index = self, index
         extent.is_frozen = extent.is_private = True
+        if not self.has_readahead:
+            extent.disable_readahead()
         _list_extent(extent)
         return extent
 
@@ -203,6 +226,8 @@ class Extent(SharedMapping):
 
     def is_used_by_creator(self) -> bool:
         """Return whether the creator still has a view, or a child that has inherited one."""
+        if self.file.hold is not None:
+            return self.file.hold.is_held_by_creator()
         return self.file.descriptor.is_pinned_by_creator(self.index)
 
 

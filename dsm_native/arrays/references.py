@@ -47,7 +47,8 @@ call_in_child(_reused.clear)
 def describe_extent(extent: Extent) -> tuple[Any, ...]:
     """Return the arguments of `open_extent`. They are valid while this process has the extent."""
     source: int | bytes = (file := extent.file).descriptor.number
-    if type(file) is DiskFile and file.is_original:
+    if type(file) is DiskFile and file.needs_pin:
+        file.needs_pin = False
         with contextlib.suppress(OSError):  # without the pin, a receiver maps it for each call
             file.descriptor.pin(0, True)
     if are_descriptors_hidden():

@@ -34,6 +34,7 @@ from dsm_native._native.caches.cache import PRESENT, Entry
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.stalls import is_in_step, is_still_stalled, must_stall, raise_stall
+from dsm_native._native.values.pickles import call_copying
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import run_locked
@@ -84,7 +85,8 @@ def put_batch(
     if cache._storage.saves:
         write()
         return []  # the backing store has them all
-    pickled = pickle.dumps([*items.values()], 5)  # also runs a QuerySet before the lock is taken
+    # This also runs a QuerySet before the lock is taken.
+    pickled = call_copying(pickle.dumps, [*items.values()], 5)
     record = (cache._times(ttl)[1], pickled) if len(pickled) <= RECORD_BYTES_MAX else None
     _write(cache, [*items], record, write)
     return oversized

@@ -28,6 +28,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
 from dsm_native._native.parsing import Count, Duration, as_integer, deadline_of
+from dsm_native._native.values.pickles import call_copying
 from dsm_native.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.launch import make_absolute
@@ -284,7 +285,7 @@ class DetachedExecutor(futures.Executor):
         handle = self._cluster._handle
         tasks_are_submitted()
         inputs, *arguments = _take_inputs(handle, args, kwargs)
-        body = messages.encode(handle, (fn, *arguments), views=_refuse_shared)
+        body = call_copying(messages.encode, handle, (fn, *arguments), views=_refuse_shared)
         digest, settings = self._encode_settings()
         retries, limit = self._settings["retries"], self._settings["memory_limit"]
         call = Call(name_of(fn), retries, limit, inputs, attached.own() is not None, digest)
@@ -353,7 +354,8 @@ class DetachedExecutor(futures.Executor):
         if self._encoded_settings is None:
             settings, initializer = TaskSettings(**self._settings), None
             if settings.initializer is not None:
-                initializer = pickled(
+                initializer = call_copying(
+                    pickled,
                     functools.partial(settings.initializer, *settings.initargs),
                     views=_refuse_shared,
                 )

@@ -11,6 +11,7 @@ from typing import Any
 
 from dsm_native import attached
 from dsm_native._native.open_items import note_failure
+from dsm_native._native.values.pickles import call_copying
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.nodes.output import log_in_client
 from dsm_native.regions.sessions import attach_clocks
@@ -75,7 +76,7 @@ class Runner:
                 return
             try:
                 result = run() if self._directory is None else _run_in(self._directory, run)
-                kind, data = RESULT, pickled(attach_clocks(ledger.handle, result))
+                kind, data = RESULT, call_copying(pickled, attach_clocks(ledger.handle, result))
             except BaseException as error:
                 note_failure()
                 kind, data = FAILURE, encode_failure(error)

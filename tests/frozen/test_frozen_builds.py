@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 import signal
 import threading
@@ -252,3 +253,22 @@ except PermissionError as error:
 """
     output = run_in_small_shm(script, MIB, f"mount -t tmpfs -o size={MIB} none '{tmp_path}' &&")
     assert output == "ENOSPC ['table']\n['old']\nEROFS\n"
+
+
+def test_each_build_logs_its_reason_and_duration(project, caplog):
+    caplog.set_level("INFO", "dsm_native")
+    project.open()
+    project.open()
+    project.source.write_text("new")
+    project.open()
+    assert [record.levelname for record in caplog.records] == ["INFO"] * 4
+    assert re.search(r"words\.frozen' in \d+\.\d\d s, because it is missing", caplog.messages[1])
+    assert re.search(r"builds .*words\.frozen', because .*source\.txt", caplog.messages[2])
+
+
+def test_pointer_of_git_lfs_is_named_and_kept(project):
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 12345\n"
+    project.path.write_text(pointer)
+    with pytest.raises(dsm.UsageError, match="Git LFS pointer.*git lfs pull"):
+        project.open()
+    assert project.path.read_text() == pointer

@@ -170,6 +170,26 @@ def test_two_files_in_their_source_directory_ignore_only_each_other():
     assert is_built("data", "data/a.frozen")
 
 
+@pytest.mark.parametrize(
+    ("paths", "list_sources"),
+    [
+        (["data/a.bin"], lambda: Path("data").glob("*")),
+        (["data/a.frozen", "data/b.frozen"], lambda: Path("data").glob("*")),
+        (["data/a.frozen", "data/ham/b.frozen"], lambda: "data"),
+    ],
+)
+def test_outputs_among_the_sources_cause_no_build(paths, list_sources):
+    rounds = [[is_built(list_sources(), path) for path in paths] for _ in range(2)]
+    assert rounds == [[True] * len(paths), [False] * len(paths)]
+
+
+@pytest.mark.parametrize("source", ["data", "data/ham/a.frozen"])
+def test_frozen_file_that_is_an_input_counts(source):
+    for version in "12":
+        is_built("data/ham", "data/ham/a.frozen", version=version)
+        assert is_built(source, "data/b.frozen")
+
+
 def test_file_that_appears_during_the_build_is_not_missed(caplog):
     is_built("data", create=lambda: [write("data/late")])
     assert "has changed during the build" in caplog.text

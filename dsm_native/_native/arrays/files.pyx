@@ -48,6 +48,26 @@ cdef extern from "<sys/prctl.h>":
     int prctl(int option, ...)
 
 
+cdef extern from "<sys/vfs.h>" nogil:
+    struct struct_statfs "statfs":
+        long f_type
+    int statfs(const char *path, struct_statfs *result)
+
+
+cdef extern from "<sys/stat.h>" nogil:
+    enum:
+        AT_FDCWD
+        AT_STATX_FORCE_SYNC
+        STATX_BASIC_STATS
+    struct struct_statx "statx":
+        pass
+    int statx(int folder, const char *path, int flags, unsigned mask, struct_statx *result)
+
+
+cdef extern from "Python.h":
+    bytes PyUnicode_EncodeFSDefault(str path)
+
+
 cdef int request_lock(int number, int command, short kind, long start, long length) noexcept nogil:
     # Returns the resulting kind of lock, or -1 with errno.
     cdef flock request
@@ -167,3 +187,40 @@ def read_available_bytes(uint64_t wanted):
 def may_chown():
     """Return whether this thread's seccomp filter lets it survive `fchown` and `fchownat`."""
     return dsm_os_may_call(DSM_OS_CALL_CHOWN)
+
+
+cdef dict file_system_types = {}  # by device
+
+
+cpdef uint64_t read_file_system_type(str path, object device) except? 0:
+    """Return the magic number of a file's file system, or 0. `device` is the file's `st_dev`."""
+    cdef struct_statfs result
+    cdef const char *name
+    cdef int status
+    known = file_system_types.get(device)
+    if known is None:
+        encoded = PyUnicode_EncodeFSDefault(path)
+        name = encoded
+        with nogil:
+            status = statfs(name, &result)
+        if status < 0:
+            return 0
+        known = file_system_types[device] = <uint64_t>result.f_type & <uint64_t>0xFFFFFFFFU
+    return known
+
+
+def is_on_nfs(str path not None, device):
+    """Return whether a file is on NFS. `device` is the file's `st_dev`."""
+    return read_file_system_type(path, device) == 0x6969
+
+
+def fetch_status(str path not None):
+    """Replace the cached status of a file by that on its server."""
+    cdef struct_statx result
+    cdef bytes encoded = PyUnicode_EncodeFSDefault(path)
+    cdef const char *name = encoded
+    cdef int status
+    with nogil:
+        status = statx(AT_FDCWD, name, AT_STATX_FORCE_SYNC, STATX_BASIC_STATS, &result)
+    if status < 0:
+        PyErr_SetFromErrno(OSError)

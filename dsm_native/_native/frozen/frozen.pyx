@@ -3,6 +3,7 @@
 # parts (docs/frozen-format.md). A view refers to one container in an image.
 #
 #   image.pxi    the header, the checksums, and checked access to rows and strings
+#   fetching.pxi reads from the disk without readahead
 #   reader.pxi   words to objects, either as views or as private copies
 #   shapes.pxi   a cache of the keys of small dicts
 #   keys.pxi     the hash of keys, and lookups
@@ -20,8 +21,8 @@
 #   private.pxi  the arrays of a process whose writes must stay private
 #
 # An image is complete before any view of it exists, so a kill leaves nothing to repair. Any number
-# of threads may read it. Stored pickles name `load_frozen` and `load_attribute`, which must keep
-# their module and names.
+# of threads may read it. Stored pickles name `load_frozen`, `load_attribute` and `open_view`, which
+# must keep their module and names.
 cimport cython
 from cpython.buffer cimport PyBUF_WRITE, PyBuffer_FillInfo
 from cpython.dict cimport PyDict_Copy, PyDict_Keys
@@ -49,6 +50,7 @@ from dsm_native._native.values.record_codec cimport NESTING_MAX, decode_record, 
 from libc.errno cimport errno
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset
+from posix.mman cimport MADV_WILLNEED, madvise
 
 import copyreg
 import mmap
@@ -65,7 +67,7 @@ from types import GenericAlias, MappingProxyType, MethodType
 
 from dsm_native._native.arrays.files import read_available_bytes
 from dsm_native._native.hooks import resolve
-from dsm_native._native.values.pickles import has_any
+from dsm_native._native.values.pickles import has_any, is_copying
 from dsm_native._native.values.record_codec import load_with_buffers
 from dsm_native._native.values.script_names import frozen_names
 from dsm_native._native.values.view import PinnedBuffer
@@ -130,6 +132,7 @@ cdef extern from "Python.h":
     void prefetch "__builtin_prefetch"(const void *address)
 
 include "image.pxi"
+include "fetching.pxi"
 include "reader.pxi"
 include "shapes.pxi"
 include "keys.pxi"

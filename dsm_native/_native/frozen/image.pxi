@@ -74,6 +74,8 @@ cdef class Image:
     cdef public object shared_copy  # of a stored image, once a task has needed one
     cdef public object shared_parts  # the copies of its large parts until then (images.py)
     cdef public object definitions  # on a node, keeps the classes of its items alive
+    cdef public object reference  # pickles as this image, given `by_path` (path_references.py)
+    cdef set fetched  # the offsets of requested arrays, or None with readahead (fetching.pxi)
     cdef ShapeCache shapes
     cdef object private_memory  # to which `base` points instead of `memory` (private.pxi)
     cdef bint is_changed  # whether a check has found a private write
@@ -94,7 +96,10 @@ cdef class Image:
 
     def verify(self):
         """Raise CorruptError unless every checksum matches."""
+        cdef uint64_t block, fetched = 0
         for block in range(count_blocks(self.length)):
+            if self.fetched is not None and block >= fetched:
+                fetched = fetch_blocks(self, block, count_blocks(self.length))
             self.verify_block(block)
             if block & 0xFFF == 0xFFF:
                 PyErr_CheckSignals()
@@ -112,15 +117,17 @@ cdef class Image:
         return 0
 
     cdef int verify_range(self, uint64_t start, uint64_t end) except -1:
-        cdef uint64_t block
+        cdef uint64_t block, fetched = 0
         for block in range(start >> BLOCK_BITS, count_blocks(end)):
             if not self.verified[block >> 3] & 1 << (block & 7):
+                if self.fetched is not None and block >= fetched:
+                    fetched = fetch_blocks(self, block, count_blocks(end))
                 self.verify_block(block)
                 self.verified[block >> 3] |= 1 << (block & 7)
         return 0
 
 
-def open_image(data, bint is_trusted, str path=None):
+def open_image(data, bint is_trusted, str path=None, bint has_readahead=True):
     """Return the image in a buffer that never changes. Reads of a trusted one skip checksums."""
     cdef Image image = Image.__new__(Image)
     cdef Header header
@@ -141,6 +148,8 @@ def open_image(data, bint is_trusted, str path=None):
         fail("the length differs from that in the header", path)
     image.length, image.seed, image.root = header.body_bytes, header.seed, header.root
     image.flags, image.path = header.flags, path
+    if not has_readahead:
+        image.fetched = set()
     if not is_trusted:
         image.verified = <uint8_t *>calloc((count_blocks(image.length) >> 3) + 1, 1)
         if image.verified == NULL:
@@ -240,6 +249,7 @@ cdef int open_object(Image image, uint64_t word, StoredObject *stored, bint is_c
         verified = stored.length
     else:
         verified = 4 + 8 * head[0] + (head[2] | head[3] << 8)
+        fetch_elements(image, stored.start, stored.length)
     span(image, stored.start, verified)
     if stored.codec != CODEC_ARRAY and (head[0] != 0x80 or head[stored.length - 1] != c'.'):
         fail("an object is not a pickle", image.path)
@@ -258,6 +268,8 @@ cdef list open_buffers(Image image, const StoredObject *stored, bint is_copied):
             fail("a buffer does not precede its object", image.path)
         if is_copied or length <= VERIFIED_OBJECT_BYTES:
             span(image, start, length)
+        else:
+            fetch_elements(image, start, length)
         buffers.append(memory[start:start + length])
     if keeps_writes_private:
         separate_repeats(image, stored, buffers)

@@ -206,6 +206,9 @@ cdef class View:
             reference = resolve("frozen_images").refer_for_child(self)
             if reference is not None:
                 return reference
+            if self.image.reference is not None and not is_copying():
+                place = self.word, self.start, self.step, self.length
+                return open_view, (self.image.reference, *place)
         if self.is_root():
             self.image.verify()  # or corruption would show only when the last good copy is gone
             data = copy_changed(self.image) if self.image.is_changed else memoryview(self.image)

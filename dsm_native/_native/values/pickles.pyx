@@ -277,7 +277,10 @@ cdef class ValuePickler:
 
     cdef bytes pickled(self, object value, list buffers):
         try:
-            self.dump(value)
+            if has_path_views:
+                call_copying(self.dump, value)
+            else:
+                self.dump(value)
             if self.unpublished:
                 resolve("publish_main_names")(self.unpublished)
             if self.buffers:
@@ -308,6 +311,33 @@ cdef list picklers_of_thread():
     if idle is None:
         idle = own["dsm_native picklers"] = []
     return idle
+
+
+cdef bint has_path_views = False  # of `open_frozen(by_path=True)`
+cdef str COPYING = "dsm_native copies views"  # a key of the thread's state
+
+
+def expect_path_views():
+    """Have `call_copying` take effect from now on."""
+    global has_path_views
+    has_path_views = True
+
+
+def is_copying():
+    """Return whether this thread is within `call_copying`."""
+    return COPYING in <dict>PyThreadState_GetDict()
+
+
+def call_copying(function, /, *args, **kwargs):
+    """Call a function whose pickles are stored, and so must not depend on a frozen file."""
+    if not has_path_views or is_copying():
+        return function(*args, **kwargs)
+    cdef dict state = <dict>PyThreadState_GetDict()
+    try:
+        state[COPYING] = True
+        return function(*args, **kwargs)
+    finally:
+        state.pop(COPYING, None)
 
 
 cdef bytes pickled_object(object value, object reduction, list buffers):

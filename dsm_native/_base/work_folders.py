@@ -1,0 +1,87 @@
+"""The hidden directory beside frozen files on a shared file system, and the locks in it.
+
+Its empty file `locks` is never removed, so all hosts lock the same inode. A reader *holds* a frozen
+file by a read lock on a byte that follows from its inode. A lock on the frozen file itself would
+make NFS drop that file from the page cache of the whole host.
+
+Each lock belongs to an open file description, so a kill releases it. Equal bytes for two files only
+make a writer wait, or retain a replaced file for longer.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+import struct
+from contextlib import suppress
+
+from dsm_native._base.standard_streams import move_above_streams
+from dsm_native._native.arrays.files import OwnedDescriptor
+
+WORK_FOLDER = ".frozen-work"
+SLOTS = 1 << 29  # of two bytes, for readers and then for writers. All offsets fit into 31 bits.
+
+_FLOCK = struct.Struct("hhqqi4x")
+_F_OFD_GETLK, _F_OFD_SETLK = 36, 37
+
+
+def create_work_folder(folder: str) -> str:
+    """Return the work folder of a directory. All users who may write to one may use the other."""
+    path = os.path.join(folder, WORK_FOLDER)
+    with suppress(FileExistsError):
+        os.mkdir(path)
+        with suppress(OSError):  # the file system may have fixed modes
+            os.chmod(path, stat.S_IMODE(os.stat(folder).st_mode))
+    return path
+
+
+def open_locks(folder: str, access: int, may_create: bool) -> int:
+    """Return a new descriptor of the file `locks` for a directory."""
+    path, flags = os.path.join(folder, WORK_FOLDER, "locks"), os.O_NOFOLLOW | os.O_NONBLOCK
+    if may_create and not os.path.exists(path):
+        mode = 0o444 | os.stat(create_work_folder(folder)).st_mode & 0o222
+        with suppress(FileExistsError):
+            number = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL, mode)
+            with suppress(OSError):
+                os.fchmod(number, mode)
+            os.close(number)
+    return move_above_streams(os.open(path, access | flags))
+
+
+def lock_slot(number: int, kind: int, slot: int, length: int = 1) -> None:
+    """Set or release a lock. Raise BlockingIOError or PermissionError if another one conflicts."""
+    fcntl.fcntl(number, _F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, 2 * slot, length, 0))
+
+
+def is_locked(number: int, slot: int) -> bool:
+    """Return whether another description has locked a slot."""
+    request = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 2 * slot, 1, 0)
+    return bool(_FLOCK.unpack(fcntl.fcntl(number, _F_OFD_GETLK, request))[0] != fcntl.F_UNLCK)
+
+
+class Hold:
+    """Keeps writers on other hosts from removing a file, until this object is freed.
+
+    The creator of a mapping locks both bytes of the slot, as it would in a memory file.
+
+    Raises:
+        OSError: If the locks fail, or their file is missing and cannot be created.
+    """
+
+    def __init__(self, folder: str, inode: int, is_creator: bool) -> None:
+        self._locks = OwnedDescriptor(open_locks(folder, os.O_RDONLY, is_creator))
+        self._slot = inode % SLOTS
+        lock_slot(self._locks.number, fcntl.F_RDLCK, self._slot, 1 + is_creator)
+
+    def is_held_by_creator(self) -> bool:
+        """Return whether another process has opened the file itself, and still uses it."""
+        return self._locks.is_pinned_by_creator(self._slot)
+
+
+def try_hold(folder: str, inode: int, is_creator: bool) -> Hold | None:
+    """Hold a file or a draft. Return None instead of an error, since reading needs no lock."""
+    try:
+        return Hold(folder.removesuffix(f"/{WORK_FOLDER}"), inode, is_creator)
+    except OSError:
+        return None

@@ -1,0 +1,85 @@
+"""Notices that a build runs code which has changed on the disk since this process loaded it.
+
+The time of an import is unknown, so the start of the program stands for it. A file that such a
+process builds records the time of the change. A process that has started later builds it again.
+Older ones use it, because they could not do better.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+
+from dsm_native._lifetime.proc import Stat
+from dsm_native._native import steady_time as time
+
+_LINKS_MAX = 40
+
+# For each file that this process has built with old code: the specs of those listed modules.
+_specs: dict[str, dict[str, object]] = {}
+
+
+def date_old_code(location: str, listed: Iterable[str], modules: Iterable[str]) -> int | None:
+    """Return the latest change of a loaded file since the start, in nanoseconds, or None.
+
+    Args:
+        location: The frozen file.
+        listed: The paths of the files among its sources.
+        modules: The paths of the modules that define its classes.
+    """
+    loaded: dict[str, list[str]] = {}  # by base name, since a link may lead to another file now
+    for name, module in sys.modules.copy().items():
+        with suppress(AttributeError, KeyError, TypeError):  # `getattr` could start a lazy import
+            path = object.__getattribute__(module, "__dict__")["__file__"]
+            loaded.setdefault(os.path.basename(path), []).append(name)
+    code = [path for path in listed if os.path.basename(path) in loaded]
+    changes = {path: _date_change(path, _LINKS_MAX) for path in (*code, *modules)}
+    start = _date_start() if changes else 0
+    old = [path for path in code if changes[path] > start]
+    _specs[location] = {it: _get_spec(it) for path in old for it in loaded[os.path.basename(path)]}
+    return max((change for change in changes.values() if change > start), default=None)
+
+
+def has_newer_code(location: str, change_ns: int) -> bool:
+    """Return whether this process has started after a change, or has reloaded the changed code."""
+    specs = _specs.get(location, {})
+    return _date_start() >= change_ns or any(_get_spec(it) is not specs[it] for it in specs)
+
+
+def _get_spec(name: str) -> object:
+    with suppress(AttributeError, KeyError):
+        return object.__getattribute__(sys.modules[name], "__dict__")["__spec__"]
+    return None
+
+
+def _date_change(path: str, links_left: int) -> int:
+    """Return when a path last got other content: by a write, a new link or a renamed directory."""
+    folder, latest = os.path.dirname(path), 0
+    with suppress(OSError):
+        status = os.lstat(path)
+        if os.path.islink(path) and links_left:
+            latest = _date_change(os.path.join(folder, os.readlink(path)), links_left - 1)
+        # A new entry changes both times of its directory, and a rename only that of the status.
+        if not os.path.isdir(path) or os.path.islink(path) or _is_moved(status):
+            latest = max(latest, status.st_ctime_ns)
+    return latest if folder == path else max(latest, _date_change(folder, links_left))
+
+
+def _is_moved(folder: os.stat_result) -> bool:
+    return folder.st_ctime_ns > folder.st_mtime_ns
+
+
+def _date_start() -> int:
+    """Return when the program started. A forked process has the code of its parent."""
+    try:
+        process = Stat("self")
+    except OSError:
+        return sys.maxsize
+    with suppress(OSError):
+        while process.is_forked and (parent := Stat(process.parent)).stack == process.stack:
+            process = parent
+    # The kernel rounds down to a tick, and Python takes longer than one to reach a script.
+    ticks = process.start_time + 1
+    return time.read_boot_date_ns() + ticks * 10**9 // os.sysconf("SC_CLK_TCK")

@@ -1,0 +1,104 @@
+"""Pickles the views of `open_frozen(by_path=True)` as the path of their file.
+
+The hash in the file's header identifies its content, so an equal copy on another host serves too.
+A receiver retains its latest files, and so maps each once. Any thread may call these functions, and
+a race at most maps a file twice. Stored pickles name `load_image`, which must keep its module, name
+and parameters.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from dsm_native._base.log import warn
+from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
+from dsm_native._native.frozen.frozen import Image
+from dsm_native._native.values.pickles import expect_path_views
+from dsm_native._typing import Any
+from dsm_native.exceptions import UsageError
+
+RETAINED_FILES_MAX = 64  # each has a descriptor
+_COPIED_BYTES_WARNING = 1 << 20
+
+# By path and options: the hash and the image. The most recently used one is last.
+_retained: dict[tuple[str, bool, bool], tuple[int, Image]] = {}
+
+
+class PathReference:
+    """Stands for the image of one file in a pickle. `fields` are the arguments of this class."""
+
+    def __init__(
+        self, location: str, code: int, allow_pickle: bool, readahead: bool, names: list[str]
+    ) -> None:
+        self.fields = location, code, allow_pickle, readahead, names
+        self._checked: tuple[int, int] | None = None
+        expect_path_views()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        location, code, allow_pickle, readahead, names = self.fields
+        self._check_file(location, code)
+        found = {name: getattr(sys.modules["__main__"], name, None) for name in names}
+        definitions = {name: it for name, it in found.items() if _is_named(it, name)}
+        return load_image, (location, code, allow_pickle, readahead, definitions)
+
+    def _check_file(self, location: str, code: int) -> None:
+        """Raise in the sender too. A standard pool waits forever if a worker cannot unpickle."""
+        with ExplainingErrors("pass", location):
+            status = os.stat(location)
+            if (stamp := (status.st_ino, status.st_ctime_ns)) != self._checked:
+                _open_file(location, code)
+                self._checked = stamp
+
+
+def _is_named(definition: object, name: str) -> bool:
+    return getattr(definition, "__qualname__", None) == name
+
+
+def refer_to_file(
+    file: FrozenFile, location: str, allow_pickle: bool, readahead: bool
+) -> PathReference:
+    """Return the reference for an opened file, and log a warning if it covers little."""
+    manifest = file.manifest
+    sections = [manifest["pickle"], *manifest["arrays"], *manifest["buffers"]]
+    copied = sum(section[1] for section in sections if section)
+    if copied > max(_COPIED_BYTES_WARNING, manifest["image"][1]):
+        warn(
+            "by_path=True covers only the frozen containers in %r, so each pickle still copies "
+            "%d bytes; store the value as an item of a dict, and pass that dict",
+            file.path, copied, once=("by_path", location),
+        )  # fmt: skip
+    names = manifest["main_names"] if allow_pickle else []
+    return PathReference(location, file.code, allow_pickle, readahead, names)
+
+
+def _open_file(location: str, code: int) -> FrozenFile:
+    file = FrozenFile(location, location)
+    if file.code != code:
+        raise UsageError(
+            f"cannot pass a view of the frozen file {location!r} by its path: the file has been "
+            "replaced since the view was opened; open it again, or use a path for each version"
+        )
+    return file
+
+
+def load_image(
+    location: str, code: int, allow_pickle: bool, readahead: bool, definitions: dict[str, Any]
+) -> Image:
+    """Unpickle a `PathReference`."""
+    known_code, image = _retained.get(key := (location, allow_pickle, readahead), (None, None))
+    if image is None or known_code != code:
+        with ExplainingErrors("open", location):
+            file = _open_file(location, code)
+            image = file.open_image(file.map(readahead), allow_pickle)
+        names = file.manifest["main_names"] if allow_pickle else []
+        image.reference = PathReference(location, code, allow_pickle, readahead, names)
+    _retained.pop(key, None)
+    _retained[key] = code, image
+    for oldest in [*_retained.copy()][:-RETAINED_FILES_MAX]:
+        _retained.pop(oldest, None)
+    if definitions:
+        from dsm_native._frozen.definitions import bind_definitions
+
+        image.definitions = bind_definitions(definitions)
+    return image

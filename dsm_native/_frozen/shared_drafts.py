@@ -1,0 +1,131 @@
+"""The lock and the drafts of a file whose writers may not exclude each other.
+
+Each writer has a draft with a name of its own, so the lock only saves work. The name identifies the
+writer. Another one removes the draft only if that writer is certainly dead, or after a week.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+from _io import open  # noqa: A004 - tests replace the built-in name
+from _socket import AF_UNIX, socket
+from contextlib import suppress
+from posix import urandom
+
+from dsm_native._base.file_systems import has_global_locks, is_local
+from dsm_native._base.standard_streams import move_above_streams
+from dsm_native._base.work_folders import (
+    SLOTS,
+    create_work_folder,
+    is_locked,
+    lock_slot,
+    open_locks,
+)
+from dsm_native._frozen.nfs_files import shorten_name
+from dsm_native._frozen.sources import hash_fields
+from dsm_native._lifetime.proc import read_start
+
+_ABANDONED_S = 7 * 24 * 3600  # without a write. `build` may compute for days before its first.
+
+
+class WriterLock:
+    """One attempt to lock a file for writing, on all hosts if possible, or else on this one.
+
+    Attributes:
+        descriptor: Closing it releases the lock. It is None if no kind of lock works.
+        is_global: Whether the lock is known to exclude the writers of other hosts.
+
+    Raises:
+        BlockingIOError: If another writer has the lock.
+    """
+
+    def __init__(self, target: str) -> None:
+        self._folder, self._name = os.path.split(target)
+        self._slot = SLOTS + hash_fields(self._name) % SLOTS
+        self.descriptor = None if is_local(self._folder) else self._lock_slot()
+        self.is_global = self.descriptor is not None and has_global_locks(self._folder)
+        if self.descriptor is None:
+            self.descriptor = self._bind_socket()
+
+    def _lock_slot(self) -> int | None:
+        for access in os.O_RDWR, os.O_RDONLY:  # a user who cannot write still waits for a writer
+            try:
+                number = open_locks(self._folder, access, True)
+            except OSError:
+                continue
+            try:
+                if is_locked(number, self._slot):
+                    raise BlockingIOError(errno.EAGAIN, "another writer has the lock")
+                lock_slot(number, fcntl.F_WRLCK, self._slot)
+            except BaseException as error:
+                os.close(number)
+                if isinstance(error, BlockingIOError) or not isinstance(error, OSError):
+                    raise
+                return None
+            return number
+        return None
+
+    def _bind_socket(self) -> int | None:
+        """The name of an abstract socket is a lock that needs no file system, and no clean-up."""
+        folder = os.stat(self._folder)
+        key = hash_fields(os.geteuid(), folder.st_dev, folder.st_ino, self._name)
+        try:
+            endpoint = socket(AF_UNIX)
+            try:
+                endpoint.bind(f"\0dsm-draft-{key:016x}")
+                return move_above_streams(endpoint.detach())
+            finally:
+                endpoint.close()
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise BlockingIOError(errno.EAGAIN, "another writer has the lock") from None
+        return None
+
+    def release(self) -> None:
+        """Release the lock, also for a child that C code has forked."""
+        if self.descriptor is not None:
+            with suppress(OSError):
+                lock_slot(self.descriptor, fcntl.F_UNLCK, self._slot)
+            os.close(self.descriptor)
+
+
+def name_draft(target: str, has_global_lock: bool) -> str:
+    """Return a path that no other writer uses, and remove the drafts of dead writers."""
+    folder, name = os.path.split(target)
+    if not is_local(folder) and _is_writable(folder):
+        with suppress(OSError):
+            folder = work if _is_writable(work := create_work_folder(folder)) else folder
+    start, host = f".{shorten_name(name)}.", _identify_host()
+    pattern = re.compile(rf"{re.escape(start)}(\w{{16}})-(\d+)-(\d+)-([01])\w{{8}}\.draft")
+    with suppress(OSError):
+        for match in filter(None, map(pattern.fullmatch, os.listdir(folder))):
+            with suppress(OSError):
+                if _is_abandoned(folder, match, host, has_global_lock):
+                    os.unlink(os.path.join(folder, match[0]))
+    writer = f"{host}-{os.getpid()}-{read_start(os.getpid()) or 0}"
+    return os.path.join(folder, f"{start}{writer}-{has_global_lock:d}{urandom(4).hex()}.draft")
+
+
+def _is_writable(folder: str) -> bool:
+    return os.access(folder, os.W_OK | os.X_OK, effective_ids=True)
+
+
+def _is_abandoned(folder: str, name: re.Match[str], host: str, has_global_lock: bool) -> bool:
+    if has_global_lock and name[4] == "1":
+        return True
+    if name[1] == host:
+        return read_start(int(name[2])) != int(name[3])
+    written = os.stat(os.path.join(folder, name[0])).st_mtime
+    return os.stat(folder).st_mtime - written > _ABANDONED_S  # both are times of the server
+
+
+def _identify_host() -> str:
+    """Return a name that only processes which can see each other in /proc have in common."""
+    with suppress(OSError), open("/proc/sys/kernel/random/boot_id", "rb") as file:
+        if os.readlink("/proc/self") == str(os.getpid()) and read_start(os.getpid()):
+            place = file.read(), os.readlink("/proc/self/ns/pid"), os.geteuid()
+            return f"{hash_fields(*place):016x}"
+    return urandom(8).hex()

@@ -1,0 +1,190 @@
+"""The options `by_path` and `readahead` of `open_frozen`."""
+
+from __future__ import annotations
+
+import copy
+import multiprocessing
+import operator
+import os
+import pickle
+import resource
+import shutil
+import types
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+import joblib
+import numpy as np
+import pytest
+from processes import run
+
+import dsm_native as dsm
+import dsm_native.mp
+from dsm_native._frozen import path_references
+
+TABLE = {"rows": [[number, str(number) * 999] for number in range(200)], "set": {1, 2}}
+PARTS = {
+    "root": lambda table: table,
+    "item": lambda table: table["rows"][7],
+    "slice": lambda table: table["rows"][150:20:-3],
+    "set": lambda table: table["set"],
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    yield
+    path_references._retained.clear()
+
+
+@pytest.fixture
+def table():
+    return dsm.open_frozen("t.frozen", build=lambda: TABLE, by_path=True)
+
+
+def count_mappings():
+    return Path("/proc/self/maps").read_text().count(os.path.abspath("t.frozen"))
+
+
+@pytest.mark.parametrize("protocol", [0, 2, 5])
+@pytest.mark.parametrize("select", PARTS.values(), ids=PARTS)
+def test_pickle_is_small_and_maps_the_file_once(table, select, protocol):
+    data = pickle.dumps(select(table), protocol)
+    views = [pickle.loads(data) for _ in range(3)]
+    assert views == [select(TABLE)] * 3
+    assert (len(data) < 600, count_mappings()) == (True, 2)
+    assert pickle.dumps(views[0], protocol) == data
+
+
+def measure_pickle(view):
+    return len(pickle.dumps(view)) < 600, view[0]
+
+
+@pytest.mark.parametrize("module", [multiprocessing, dsm.mp], ids=["standard", "ours"])
+def test_worker_reads_a_view_and_passes_it_on_by_path(table, module):
+    with module.get_context("spawn").Pool(1) as pool:
+        assert pool.map(measure_pickle, table["rows"][:3]) == [(True, it) for it in range(3)]
+
+
+def test_joblib_and_the_standard_executor_read_a_view(table):
+    calls = [joblib.delayed(operator.getitem)(table["rows"], index) for index in range(4)]
+    assert joblib.Parallel(2, backend="multiprocessing")(calls) == TABLE["rows"][:4]
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
+        assert executor.submit(len, table).result() == 2
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (os.unlink, FileNotFoundError),
+        (lambda path: dsm.save_frozen(path, {"rows": []}), dsm.UsageError),
+        (lambda path: os.truncate(path, 99), dsm.CorruptError),
+    ],
+)
+def test_missing_or_changed_file_raises_in_both_processes(table, change, error):
+    data = pickle.dumps(table)
+    os.rename(shutil.copyfile("t.frozen", "copy"), "t.frozen")
+    assert pickle.dumps(table) == data
+    change("t.frozen")
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        for call in lambda: pickle.loads(data), lambda: pool.apply(len, [table]):
+            with pytest.raises(error, match=os.path.abspath("t.frozen")) as caught:
+                call()
+            assert isinstance(caught.value, dsm.DSMError)
+
+
+def test_receiver_distinguishes_two_versions_at_one_path(table):
+    old = pickle.loads(pickle.dumps(table))
+    dsm.save_frozen("t.frozen", [2])
+    assert pickle.loads(pickle.dumps(dsm.open_frozen("t.frozen", by_path=True))) == [2]
+    assert old == TABLE
+
+
+def test_stores_get_a_copy(table, shared):
+    holder = types.SimpleNamespace(rows=table["rows"])
+    stores = [shared.region("by_path"), dsm.stores.SQLite("store.db"), {}]
+    for store in stores[:2]:
+        store.update(view=table, holder=holder)
+    dsm.save_frozen("other", {"view": table, "holder": holder})
+    dsm.save_frozen("holder", holder)
+    stores[2] |= {"view": copy.deepcopy(table), "holder": dsm.freeze([holder])[0]}
+    assert len(pickle.dumps(table)) < 600
+    os.unlink("t.frozen")
+    for store in *stores, dsm.open_frozen("other", allow_pickle=True):
+        assert (store["view"], store["holder"].rows) == (TABLE, TABLE["rows"])
+    assert dsm.open_frozen("holder", allow_pickle=True).rows == TABLE["rows"]
+
+
+def test_receiver_needs_allow_pickle_as_the_sender_does():
+    dsm.save_frozen("t.frozen", [Path("a")])
+    view = dsm.open_frozen("t.frozen", allow_pickle=True, by_path=True)
+    function, (location, code, _, *others) = view.__reduce_ex__(5)[1][0].__reduce__()
+    with pytest.raises(dsm.ValueTypeError, match="allow_pickle"):
+        function(location, code, False, *others)
+    assert pickle.loads(pickle.dumps(view)) == [Path("a")]
+
+
+def test_attributes_go_by_path_and_a_bare_array_warns(caplog):
+    def open_value(name, value, **options):
+        return dsm.open_frozen(name, build=lambda: value, by_path=True, **options)
+
+    words = types.SimpleNamespace(words=[*map(str, range(9999))])
+    data = pickle.dumps(open_value("t.frozen", words, attributes=True, allow_pickle=True))
+    assert (len(data) < 900, pickle.loads(data), caplog.text) == (True, words, "")
+    open_value("array", np.zeros(1 << 18))
+    assert "covers only the frozen containers in 'array'" in caplog.text
+
+
+def test_worker_of_joblib_gets_the_classes_of_the_script():
+    script = """
+import os, sys, joblib, dsm_native as dsm
+class Point:
+    def __init__(self): self.x = 3
+os.chdir(sys.argv[1])
+points = dsm.open_frozen("t", build=lambda: [Point()], allow_pickle=True, by_path=True)
+print(joblib.Parallel(2)(joblib.delayed(lambda it: it[0].x)(points) for _ in range(2)))
+"""
+    assert run(script, os.getcwd()).stdout == "[3, 3]\n"
+
+
+@pytest.mark.parametrize("option", ["by_path", "readahead"])
+def test_option_must_be_a_bool_and_causes_no_build(table, option):
+    with pytest.raises(dsm.ArgumentTypeError, match=option):
+        dsm.open_frozen("t.frozen", **{option: "no"})
+    for value in True, False:
+        assert dsm.open_frozen("t.frozen", build=list, **{option: value}) == TABLE
+
+
+def list_advice(view):
+    """Return whether each mapping of the file is marked for random reads."""
+    assert view
+    entries = Path("/proc/self/smaps").read_text().split("t.frozen\n")[1:]
+    return {"rr" in it.partition("VmFlags:")[2].partition("\n")[0].split() for it in entries}
+
+
+@pytest.mark.parametrize("readahead", [True, False])
+@pytest.mark.parametrize("module", [multiprocessing, dsm.mp], ids=["standard", "ours"])
+def test_workers_map_the_file_as_the_sender_does(module, readahead):
+    by_path = module is multiprocessing
+    table = dsm.open_frozen("t.frozen", build=lambda: TABLE, by_path=by_path, readahead=readahead)
+    with module.get_context("spawn").Pool(1) as pool:
+        assert list_advice(table) == pool.apply(list_advice, [table]) == {not readahead}
+
+
+@pytest.mark.parametrize("size", [20_000, 2_000_000])
+@pytest.mark.parametrize("convert", [bytes, lambda data: np.frombuffer(data, "u1")])
+def test_cold_value_is_read_alone_and_without_a_fault_per_page(size, convert):
+    dsm.save_frozen("t.frozen", {key: convert(os.urandom(size)) for key in range(8)})
+    with open("t.frozen", "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    table = dsm.open_frozen("t.frozen", readahead=False)
+    bytes(table[0])
+    before = resource.getrusage(resource.RUSAGE_THREAD)
+    bytes(table[4])
+    after = resource.getrusage(resource.RUSAGE_THREAD)
+    if after.ru_inblock == before.ru_inblock:
+        pytest.skip("the temporary directory has no disk")
+    page = resource.getpagesize()
+    assert 512 * (after.ru_inblock - before.ru_inblock) <= size + 6 * page
+    assert after.ru_majflt - before.ru_majflt <= 4 + size // page // 16

@@ -1,0 +1,191 @@
+"""Writers that no lock excludes, and readers on other hosts. The guest tests use real NFS."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from processes import eventually, started
+
+import dsm_native as dsm
+import dsm_native.mp
+from dsm_native._base import work_folders
+from dsm_native._frozen import drafts, file_format, nfs_files, shared_drafts
+
+
+def refuse(*_arguments):
+    raise OSError(errno.ENOSYS, "Function not implemented")
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(params=["global", "local", "failing"])
+def locks(request, monkeypatch):
+    """Treats all files as on NFS, with locks of this reach."""
+    for module in drafts, shared_drafts:
+        monkeypatch.setattr(module, "is_local", lambda _: False)
+    for module in file_format, nfs_files:
+        monkeypatch.setattr(module, "is_on_nfs", lambda *_: True)
+    for module in shared_drafts, nfs_files:
+        monkeypatch.setattr(module, "has_global_locks", lambda _: request.param == "global")
+    if request.param == "failing":
+        monkeypatch.setattr(fcntl, "fcntl", refuse)
+    return request.param
+
+
+def list_work():
+    return sorted(it.suffix for it in Path(".frozen-work").iterdir() if it.suffix)
+
+
+def check_one_build(caplog):
+    def build():
+        builds.append(1)
+        eventually(lambda: caplog.text.count("waiting for another") >= 3, "all wait")
+        return [1]
+
+    builds = []
+    with caplog.at_level("INFO", "dsm_native"), ThreadPoolExecutor(4) as threads:
+        tables = [*threads.map(lambda _: dsm.open_frozen("t", build=build), range(4))]
+    assert (tables, builds) == ([[1]] * 4, [1])
+
+
+@pytest.mark.usefixtures("locks")
+def test_starters_of_one_host_build_once(caplog):
+    check_one_build(caplog)
+    assert (sorted(os.listdir()), list_work()) == ([".frozen-work", "t"], [])
+
+
+def test_local_disk_without_flock_builds_once_and_leaves_only_the_file(monkeypatch, caplog):
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    check_one_build(caplog)
+    assert os.listdir() == ["t"]
+
+
+@pytest.mark.parametrize("locks", ["local"], indirect=True)
+def test_slower_host_keeps_its_draft_and_then_uses_the_faster_ones_file(locks, monkeypatch):
+    monkeypatch.setattr(shared_drafts, "is_locked", lambda *_: False)
+    monkeypatch.setattr(shared_drafts, "lock_slot", lambda *_: None)
+    is_building, may_finish = threading.Event(), threading.Event()
+
+    def build_slowly():
+        is_building.set()
+        assert may_finish.wait(60)
+        return ["slow"]
+
+    with ThreadPoolExecutor(1) as thread:
+        slow = thread.submit(dsm.open_frozen, "t", build=build_slowly)
+        assert is_building.wait(60)
+        fast = dsm.open_frozen("t", build=lambda: ["fast"])
+        drafted = list_work()
+        may_finish.set()
+        assert (fast, slow.result()) == (["fast"], ["fast"])
+    assert (drafted, list_work()) == ([".draft"], [])
+
+
+BUILDER = """
+import signal, dsm_native as dsm
+from dsm_native._frozen import drafts, shared_drafts
+drafts.is_local = shared_drafts.is_local = lambda _: False
+dsm.open_frozen("t", build=lambda: print(flush=True) or signal.pause())
+"""
+
+
+@pytest.mark.usefixtures("locks")
+def test_draft_of_a_killed_writer_is_removed():
+    with started(BUILDER) as builder:
+        builder.stdout.readline()
+        builder.kill()
+        builder.wait()
+    assert list_work() == [".draft"]
+    dsm.save_frozen("t", [1])
+    assert list_work() == []
+
+
+def test_draft_of_another_host_stays_unless_a_lock_or_its_age_shows_it_is_abandoned(locks):
+    work = Path(work_folders.create_work_folder("."))
+    names = {it: work / f".t.{'0' * 16}-1-1-{it}0000000.draft" for it in ("1l", "0u", "0o")}
+    for path in names.values():
+        path.touch()
+    os.utime(names["0o"], (0, 0))
+    dsm.save_frozen("t", [1])
+    left = [name for name, path in names.items() if path.exists()]
+    assert left == (["0u"] if locks == "global" else ["1l", "0u"])
+
+
+def count_names(inode):
+    return sum(it.stat().st_ino == inode for it in Path(".frozen-work").iterdir())
+
+
+def test_replaced_file_keeps_a_name_while_it_is_held(locks):
+    table = dsm.open_frozen("t", build=lambda: [bytes(9999)])
+    inode, names = os.stat("t").st_ino, []
+    for _ in range(2):
+        dsm.save_frozen("t", [2])
+        names.append(count_names(inode))
+    assert names == [1, locks != "failing"]
+    del table
+    dsm.save_frozen("t", [3])
+    assert list_work() == [".retired"] * (locks != "global")
+
+
+@pytest.mark.parametrize("locks", ["global"], indirect=True)
+def test_child_holds_a_file_that_its_parent_has_dropped(locks):
+    context = dsm.mp.get_context("spawn")
+    ours, theirs = context.Pipe()
+    script = "theirs.send(0); theirs.recv()"
+    names = {"table": dsm.open_frozen("t", build=lambda: [bytes(9999)]), "theirs": theirs}
+    (child := context.Process(target=exec, args=(script, names))).start()
+    names.clear()
+    ours.recv()
+    dsm.save_frozen("t", [2])
+    retired = list_work()
+    ours.send(0)
+    child.join()
+    dsm.save_frozen("t", [3])
+    assert (retired, list_work()) == ([".retired"], [])
+
+
+def test_writer_on_the_server_itself_respects_the_holds_of_clients():
+    dsm.save_frozen("t", [1])
+    hold = work_folders.Hold(os.getcwd(), os.stat("t").st_ino, True)
+    dsm.save_frozen("t", [2])
+    assert list_work() == [".retired"]
+    del hold
+    dsm.save_frozen("t", [3])
+    assert list_work() == []
+
+
+@pytest.mark.parametrize("locks", ["global"], indirect=True)
+def test_turn_of_a_killed_writer_expires(locks, monkeypatch):
+    monkeypatch.setattr(nfs_files, "TURN_S", 0.05)
+    Path(work_folders.create_work_folder("."), "t.turn").touch()
+    with pytest.raises(FileNotFoundError, match="cannot open the frozen file 't'"):
+        dsm.open_frozen("t")
+    assert (dsm.open_frozen("t", build=lambda: [1]), list_work()) == ([1], [])
+
+
+@pytest.mark.usefixtures("locks")
+@pytest.mark.parametrize("list_sources", [lambda: ".", lambda: [*Path().rglob("*")]])
+def test_work_files_are_no_sources(list_sources):
+    builds, name = [], "t" * 250
+    for text in "aab":
+        Path("rows").write_text(text)
+        Path(f".nfs{len(builds):024x}").touch()
+        dsm.open_frozen(name, build=lambda: [builds.append(1)], sources=list_sources())
+    assert len(builds) == 2
+
+
+@pytest.mark.usefixtures("locks")
+def test_work_folder_serves_every_user_of_its_directory():
+    os.chmod(".", 0o2775)
+    dsm.save_frozen("t", [1])
+    modes = [os.stat(it).st_mode & 0o7777 for it in (".frozen-work", ".frozen-work/locks")]
+    assert modes == [0o2775, 0o664]
