@@ -2,6 +2,7 @@
 
 The results are saved after each part. A complete run saves them in `benches/results/`, and any
 other in `build/bench/`. The exit status is 1 if a part failed. A missed target is no failure.
+A complete run retains the recent results of some slow parts (harness/rotation.py).
 """
 
 import argparse
@@ -10,7 +11,7 @@ import sys
 from pathlib import Path
 
 from benches import RESULTS, ROOT
-from benches.harness import machine, plot, table
+from benches.harness import machine, plot, rotation, table
 from benches.harness.parts import find_parts, load_part, run_part
 from benches.harness.results import read_results, write_results
 from benches.peers import OURS
@@ -32,6 +33,10 @@ def parse_arguments() -> argparse.Namespace:
     if options.output is None:
         published = options.update or not (options.parts or options.quick)
         options.output = RESULTS if published else ROOT / "build" / "bench"
+    options.rotates = (
+        not (options.parts or options.quick or options.update)
+        and (options.output / "latest.json").exists()
+    )
     wanted = set(options.parts or names)
     options.parts = [name for name in names if wanted & {name, subjects[name]}]
     return options
@@ -65,8 +70,15 @@ def main() -> int:
     else:
         noise = {"before": machine.noise()}
         result = {"machine": host, "noise": noise, "quick": options.quick, "parts": {}}
+    version, retained = host["packages"]["dsm_native"], {}
+    if options.rotates:
+        retained = rotation.select_retained(read_results(path)["parts"], version)
+        result["parts"] |= retained
     for name, part in parts.items():
-        entry = result["parts"][name] = run_part(part, options.quick)
+        if name in retained:
+            continue
+        entry = result["parts"][name] = run_part(part, options.quick) | {"version": version}
+        result["parts"] = dict(sorted(result["parts"].items()))
         if not options.update:
             result["noise"]["after"] = machine.noise()
         write_results(result, path)

@@ -12,16 +12,17 @@ import dsm_native as dsm
 
 sys.path.insert(0, str(ROOT))
 from benches import RESULTS  # noqa: E402
+from benches.harness import rotation  # noqa: E402
 from benches.harness.parts import find_parts  # noqa: E402
 from benches.harness.results import read_results, write_results  # noqa: E402
 from benches.tools import check_release, publish  # noqa: E402
 
-PART = find_parts()[0]
+PART, ROTATED = "tasks.pool_consumers", "frozen.pools"
 UNCOMPARED = {"what": "A get", "missing": "no peer is installed"}
 FAULTS = {
-    "measured version 0.0.1": lambda run: run["machine"]["packages"].update(dsm_native="0.0.1"),
+    "measured version 0.0.1": lambda run: run["parts"][PART].update(version="0.0.1"),
     "used --quick": lambda run: run.update(quick=True),
-    f"--update measured {PART}": lambda run: run.update(again=[f"{PART} on 2020-01-01"]),
+    f"{ROTATED} measured": lambda run: run["parts"][ROTATED].update(version="0.0.1"),
     f"{PART} has no result": lambda run: run["parts"].pop(PART),
     "old.part no longer exists": lambda run: run["parts"].update({"old.part": create_entry()}),
     f"{PART} exited": lambda run: run["parts"][PART].update(error="exited with status 1"),
@@ -30,14 +31,13 @@ FAULTS = {
 
 
 def create_entry():
-    return {"error": None, "rows": [], "comparisons": [], "raw": {}}
+    return {"error": None, "rows": [], "comparisons": [], "raw": {}, "version": dsm.__version__}
 
 
 @pytest.fixture
 def complete_run():
-    machine = {"packages": {"dsm_native": dsm.__version__}}
     parts = {name: create_entry() for name in find_parts()}
-    return {"machine": machine, "quick": False, "parts": parts}
+    return {"quick": False, "parts": parts}
 
 
 def check_for_release(run, folder):
@@ -47,7 +47,7 @@ def check_for_release(run, folder):
 
 def test_release_accepts_a_complete_run(complete_run, tmp_path, capsys):
     check_for_release(complete_run, tmp_path)
-    assert "one complete run" in capsys.readouterr().out
+    assert "are complete" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -55,6 +55,13 @@ def test_release_refuses_any_other_run(fault, complete_run, tmp_path):
     FAULTS[fault](complete_run)
     with pytest.raises(SystemExit, match=fault):
         check_for_release(complete_run, tmp_path)
+
+
+@pytest.mark.parametrize(("version", "is_kept"), [("0.7.0", 1), ("0.9.1", 1), ("0.10.0", 0)])
+def test_only_slow_parts_are_retained_and_for_two_more_releases(version, is_kept):
+    assert set(rotation.PARTS) < set(find_parts())
+    stored = {name: create_entry() | {"version": "0.7.0"} for name in (PART, ROTATED)}
+    assert [*rotation.select_retained(stored, version)] == [ROTATED] * is_kept
 
 
 @pytest.mark.parametrize("stored", [0, 1, -1])

@@ -1,7 +1,7 @@
 """Check that the stored results are fit for a release. `make release` runs this script.
 
-Between releases, the results may lack new parts and may combine several runs. A release needs one
-complete run of its own version.
+Between releases, the results may lack new parts and may combine several runs. A release needs a
+result of its own version for each part, or a recent one for the parts in rotation.
 """
 
 import argparse
@@ -12,17 +12,19 @@ import dsm_native as dsm
 from benches import RESULTS
 from benches.harness.parts import find_parts
 from benches.harness.results import read_results
+from benches.harness.rotation import is_current
 
 
 def find_faults(result: dict) -> list[str]:
-    """Return each way in which a run differs from one complete run of this version."""
-    version, stored = result["machine"]["packages"]["dsm_native"], result["parts"]
-    faults = []
-    if version != dsm.__version__:
-        faults.append(f"the run measured version {version}, not {dsm.__version__}")
+    """Return each way in which a run differs from a complete one of this version."""
+    stored = result["parts"]
+    faults = [
+        f"the part {name} measured version {part['version']}, not {dsm.__version__}"
+        for name, part in stored.items()
+        if not is_current(name, part, dsm.__version__)
+    ]
     if result["quick"]:
         faults.append("the run used --quick")
-    faults += [f"--update measured {parts}" for parts in result.get("again", ())]
     parts = find_parts()
     faults += [f"the part {name} has no result" for name in parts if name not in stored]
     faults += [f"the part {name} no longer exists" for name in stored if name not in parts]
@@ -38,7 +40,7 @@ def main(arguments: list[str]) -> None:
         sys.exit(
             "\n  ".join(["cannot release these benchmark results; run `make bench`:", *faults])
         )
-    print(f"the benchmark results are one complete run of version {dsm.__version__}")
+    print(f"the benchmark results are complete for version {dsm.__version__}")
 
 
 if __name__ == "__main__":

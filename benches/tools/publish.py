@@ -35,6 +35,26 @@ TIE = 0.05  # ratios this close to 1 are ties, as docs/performance.md states
 KILL_HEADING = "A worker is killed: ours / standard"
 WORKERS_CHART = "benches/results/workers.png"
 COSTS_CHART = "benches/results/costs.png"
+PARSER = "pickle or orjson"
+FROZEN_JOBS = (  # the job, the peer, and the name of its rows
+    *(
+        (f'8 workers read {value}, "{method}"', "The standard pool", f"frozen_{name}_{method}_{{}}")
+        for method in ("forkserver", "fork")
+        for name, value in (
+            ("dict", "a dict of a million tuples"),
+            ("records", "400,000 nested records"),
+            ("sparse", "a sparse matrix of 150 MB"),
+            ("frame", "a frame of two million rows"),
+        )
+    ),
+    ("8 workers read 400,000 nested records", "Pickles in one array", "frozen_{}_pickles"),
+    ("A worker queries a networkx graph", "A private copy", "attributes_graph_{}"),
+    ("A worker queries a PyTorch data set", "A private copy", "attributes_data_set_{}"),
+    ("A script reads 100 of 235,000 records from a file", PARSER, "frozen_file_script_{}"),
+    ("Its first run, which builds the file", "orjson", "frozen_file_first_{}"),
+    ("8 programs each read all of those records", PARSER, "frozen_file_programs_{}"),
+    ("A streamed build of 2.3 million records", "LMDB or SQLite", "frozen_file_stream_{}"),
+)
 INSTRUCTION_LABELS = {
     "dict get": "`dict.get`",
     "get": "`get`",
@@ -209,8 +229,14 @@ def format_worker_curves(result: dict, _: dict) -> str:
 def format_machine(result: dict, _: dict) -> str:
     """Return the machine and its load during the run."""
     noise = machine.quietness(result["noise"]["before"], result["noise"]["after"])
-    repeats = f" Measured separately: {'; '.join(again)}." if (again := result.get("again")) else ""
-    return f"Run: {machine.one_line(result['machine'])}. Load: {noise}.{repeats}\n"
+    others: dict[str, list[str]] = {}
+    for name, part in result["parts"].items():
+        if part["version"] != result["machine"]["packages"]["dsm_native"]:
+            others.setdefault(part["version"], []).append(name)
+    notes = [f" Version {it} was measured in {', '.join(names)}." for it, names in others.items()]
+    if again := result.get("again"):
+        notes.append(f" Measured separately: {'; '.join(again)}.")
+    return f"Run: {machine.one_line(result['machine'])}. Load: {noise}.{''.join(notes)}\n"
 
 
 def format_stores(result: dict, _: dict) -> str:
@@ -258,11 +284,16 @@ def format_comparisons(result: dict, _: dict) -> str:
     heading = ("Workload", "dsm_native", "Fastest peer", "Its time", "Ours / peer")
     sections = []
     for subject, rows in subjects.items():
-        lines = []
-        for row in sorted(rows, key=lambda row: row["ratio"]):
+        lines, workloads = [], {}
+        for row in sorted(rows, key=lambda row: -row["ratio"]):  # the fastest peer comes first
+            workloads.setdefault(row["what"], []).append(row)
+        for row, *slower in reversed(workloads.values()):
             ours, peer = format_time(row["ours_s"]), format_time(row["peer_s"])
             ratio = format_ratio(row["ratio"], row)
             marked = f"**{ratio}**" if row["ratio"] > 1 + TIE else ratio
+            marked += "".join(
+                f"; {format_ratio(it['ratio'], it)} for {it['peer']}" for it in slower
+            )
             lines.append((row["what"], ours, row["peer"], peer, marked))
         sections.append(f"### {subject}\n\n{format_table(heading, lines)}")
     return "\n".join(sections)
@@ -296,6 +327,18 @@ def format_part(name: str, result: dict, _: dict) -> str:
     rows = result["parts"].get(name, {}).get("rows", ())
     lines = [(row["what"], format_measurement(result, row["name"])) for row in rows]
     return format_table(("Measurement", "Result"), lines) if lines else "Not measured.\n"
+
+
+def format_frozen(result: dict, _: dict) -> str:
+    """Return the time and the memory of each job on frozen values, relative to its peer."""
+    names = {row["name"] for row in result["rows"]}
+    lines = [
+        (job, peer, *(format_measurement(result, it) if it in names else "–" for it in rows))
+        for job, peer, pattern in FROZEN_JOBS
+        if (rows := (pattern.format("time"), pattern.format("memory")))[0] in names
+    ]
+    heading = ("Job", "Peer", "Time", "Memory")
+    return format_table(heading, lines) if lines else "Not measured.\n"
 
 
 def format_hit_ratios(result: dict, _: dict) -> str:
@@ -358,14 +401,8 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "targets": format_targets,
     "first_program": partial(format_part, "programs.readme"),
     "saving": partial(format_part, "recovery.saving"),
-    "frozen": partial(format_part, "frozen.pools"),
-    "frozen_peers": partial(format_part, "frozen.peers"),
-    "frozen_files": partial(format_part, "frozen.files"),
-    "frozen_streams": partial(format_part, "frozen.streams"),
+    "frozen": format_frozen,
     "frozen_options": partial(format_part, "frozen.options"),
-    "frozen_growth": partial(format_part, "frozen.growth"),
-    "frozen_objects": partial(format_part, "frozen.objects"),
-    "frozen_records": partial(format_part, "frozen.records"),
     "hit_ratios": format_hit_ratios,
     "workers": format_workers,
     "shared_lines": format_shared_lines,
