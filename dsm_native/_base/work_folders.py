@@ -23,7 +23,7 @@ WORK_FOLDER = ".frozen-work"
 SLOTS = 1 << 29  # of two bytes, for readers and then for writers. All offsets fit into 31 bits.
 
 _FLOCK = struct.Struct("hhqqi4x")
-_F_OFD_GETLK, _F_OFD_SETLK = 36, 37
+_F_OFD_SETLK = 37
 
 
 def create_work_folder(folder: str) -> str:
@@ -50,14 +50,18 @@ def open_locks(folder: str, access: int, may_create: bool) -> int:
 
 
 def lock_slot(number: int, kind: int, slot: int, length: int = 1) -> None:
-    """Set or release a lock. Raise BlockingIOError or PermissionError if another one conflicts."""
+    """Set or release a lock. Raise BlockingIOError if another one conflicts."""
     fcntl.fcntl(number, _F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, 2 * slot, length, 0))
 
 
 def is_locked(number: int, slot: int) -> bool:
-    """Return whether another description has locked a slot."""
-    request = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 2 * slot, 1, 0)
-    return bool(_FLOCK.unpack(fcntl.fcntl(number, _F_OFD_GETLK, request))[0] != fcntl.F_UNLCK)
+    """Return whether another description has locked a slot. The descriptor must be writable."""
+    try:
+        lock_slot(number, fcntl.F_WRLCK, slot)  # on NFS 3, F_OFD_GETLK misses other hosts' locks
+    except BlockingIOError:
+        return True
+    lock_slot(number, fcntl.F_UNLCK, slot)
+    return False
 
 
 class Hold:
@@ -75,7 +79,7 @@ class Hold:
         lock_slot(self._locks.number, fcntl.F_RDLCK, self._slot, 1 + is_creator)
 
     def is_held_by_creator(self) -> bool:
-        """Return whether another process has opened the file itself, and still uses it."""
+        """Return whether a process of this host has opened the file itself, and still uses it."""
         return self._locks.is_pinned_by_creator(self._slot)
 
 

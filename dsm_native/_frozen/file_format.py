@@ -101,8 +101,9 @@ def read_status(path: str, refreshed: set[str] | None = None) -> os.stat_result:
         status = os.stat(path)
         if not is_on_nfs(path, status.st_dev):
             return status
-    except FileNotFoundError:  # NFS also caches that a name is missing
-        pass
+    except OSError as error:  # NFS also caches that a name is missing
+        if error.errno not in (errno.ENOENT, errno.ESTALE):
+            raise
     from dsm_native._base.file_systems import refresh_path
 
     refresh_path(path, refreshed)

@@ -18,6 +18,7 @@ from dsm_native._frozen.definitions import find_definitions
 from dsm_native._frozen.drafts import Draft
 from dsm_native._frozen.file_format import FORMAT, HEADER, HEADER_BYTES, MAGIC, hash_file
 from dsm_native._frozen.file_objects import join_object, split_object
+from dsm_native._frozen.fullness import FULL, grade_fullness
 from dsm_native._frozen.streams import open_stream
 from dsm_native._frozen.unpickling import check_complete
 from dsm_native._native.frozen import frozen
@@ -130,9 +131,9 @@ class Contents:
         """Return whether the value is a frozen container without items."""
         return self._pickle is None and not frozen.read_root(frozen.open_image(self._image, True))
 
-    def lacks_data(self) -> bool:
-        """Return `lacks_data` of the value."""
-        return lacks_data(self._value)
+    def has_lost_data(self, load_old: Callable[[], Any]) -> bool:
+        """Return whether the value is emptier than an earlier one."""
+        return (grade := grade_fullness(self._value)) < FULL and grade < grade_fullness(load_old())
 
     def finish(self, origin: dict[str, Any]) -> None:
         """Write the other sections, a manifest that includes `origin`, and the header."""
@@ -160,16 +161,6 @@ class Contents:
         self._draft.write(data, start)
         self._end = start + len(data)
         return start, len(data), frozen.hash_bytes(data) if is_hashed else None
-
-
-def lacks_data(value: Any) -> bool:
-    """Return whether a value is None, has the length 0, or is a container of only such values."""
-    try:
-        if isinstance(value, dict | list | tuple):
-            return all(map(lacks_data, value.values() if isinstance(value, dict) else value))
-        return value is None or len(value) == 0
-    except Exception:  # it has no length, or cannot be unpickled
-        return False
 
 
 def _choose_base(views: list[frozen.View]) -> frozen.Image | None:

@@ -5,6 +5,7 @@ Opening a current file takes no lock, and imports none of the code that builds o
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 
     from dsm_native._frozen.drafts import Draft
     from dsm_native._frozen.file_writer import Contents
+
+_STALE_RETRIES = 3
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -219,7 +222,7 @@ def open_frozen(
     request.allow_pickle, request.verify = allow_pickle, verify
     request.by_path, request.readahead = by_path, readahead
     request.has_iterator = isinstance(sources, Iterator)
-    return request.open() if build is None else request.open_or_build(build)
+    return _retry_stale(request.open) if build is None else request.open_or_build(build)
 
 
 def _parse_sources(sources: Any) -> list[str]:
@@ -237,6 +240,17 @@ def _make_absolute(path: str) -> str:
 
 def _list_places(sources: list[Source]) -> list[tuple[str, int | None]]:
     return [(os.path.normpath(source.path), source.layout) for source in sources]
+
+
+def _retry_stale(read: Callable[[], T]) -> T:
+    """On NFS, a read fails if another host has just replaced the file. The next one finds it."""
+    for _ in range(_STALE_RETRIES):
+        try:
+            return read()
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+    return read()
 
 
 class _Request:
@@ -346,6 +360,9 @@ class _Request:
 
     def _try_current(self) -> list[Any]:
         """Return a list with the value, or an empty one if the file must be built."""
+        return _retry_stale(self._find_current)
+
+    def _find_current(self) -> list[Any]:
         self._failure = self._fallback = self._foreign = None
         self._reason = "it is missing"
         try:
@@ -409,29 +426,33 @@ class _Request:
 
     def _write(self, draft: Draft, build: Callable[[], Any]) -> list[Any]:
         """Fill the draft. Return a list with the old value if that must serve instead."""
-        from dsm_native._frozen.file_writer import lacks_data, write_draft
+        from functools import partial
+
+        from dsm_native._frozen.file_writer import write_draft
         from dsm_native._frozen.spares import update_spares
 
         def describe(contents: Contents) -> dict[str, Any]:
-            if fallback and contents.lacks_data() and not lacks_data(self._load(fallback[0])):
+            if fallback and contents.has_lost_data(partial(self._load, fallback[0])):
                 raise _EmptyBuildError
             origin = self._describe_origin(contents, sources, records)
             environments = update_spares(self._location, draft, self._foreign, origin["modules"])
             return origin | {"environments": environments}
 
+        def read_sources() -> tuple[list[Source], list[Record]]:
+            return (found := inspect_sources(self._sources, self._location)), record_sources(found)
+
         fallback, self._fallback = self._fallback, None
         with (explaining := ExplainingErrors("build", self._path)):
-            sources = inspect_sources(self._sources, self._location)
-            records = record_sources(sources)
+            sources, records = _retry_stale(read_sources)
         try:
             write_draft(draft, explaining, build(), self.options, describe)
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             if fallback and (found := self._try_old(*fallback, error)):
                 return found
             raise
         return []
 
-    def _try_old(self, file: FrozenFile, change: str, error: Exception) -> list[Any]:
+    def _try_old(self, file: FrozenFile, change: str, error: BaseException) -> list[Any]:
         """Return a list with the old value after a failed build. It may be the only copy."""
         if file.manifest["is_suspect"]:
             return []

@@ -145,7 +145,6 @@ class Replacement:
     def _list_unused(self) -> list[str]:
         folder, retired = os.path.dirname(self._target), self._list_retired()
         try:
-            # An NFS 4 client that has only read the file may answer without asking the server.
             locks = OwnedDescriptor(open_locks(folder, os.O_RDWR, False))
             unused = [it for it in retired if not is_locked(locks.number, retired[it] % SLOTS)]
         except OSError:

@@ -20,7 +20,6 @@ from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.work_folders import (
     SLOTS,
     create_work_folder,
-    is_locked,
     lock_slot,
     open_locks,
 )
@@ -51,21 +50,22 @@ class WriterLock:
             self.descriptor = self._bind_socket()
 
     def _lock_slot(self) -> int | None:
-        for access in os.O_RDWR, os.O_RDONLY:  # a user who cannot write still waits for a writer
+        # A user who cannot write still waits for a writer.
+        for access, kind in (os.O_RDWR, fcntl.F_WRLCK), (os.O_RDONLY, fcntl.F_RDLCK):
             try:
                 number = open_locks(self._folder, access, True)
             except OSError:
                 continue
             try:
-                if is_locked(number, self._slot):
-                    raise BlockingIOError(errno.EAGAIN, "another writer has the lock")
-                lock_slot(number, fcntl.F_WRLCK, self._slot)
+                lock_slot(number, kind, self._slot)
             except BaseException as error:
                 os.close(number)
                 if isinstance(error, BlockingIOError) or not isinstance(error, OSError):
                     raise
                 return None
-            return number
+            if kind == fcntl.F_WRLCK:
+                return number
+            os.close(number)
         return None
 
     def _bind_socket(self) -> int | None:

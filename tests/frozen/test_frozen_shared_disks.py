@@ -15,7 +15,7 @@ from processes import eventually, started
 import dsm_native as dsm
 import dsm_native.mp
 from dsm_native._base import work_folders
-from dsm_native._frozen import drafts, file_format, nfs_files, shared_drafts
+from dsm_native._frozen import drafts, file_format, nfs_files, shared_drafts, sources
 
 
 def refuse(*_arguments):
@@ -71,7 +71,6 @@ def test_local_disk_without_flock_builds_once_and_leaves_only_the_file(monkeypat
 
 @pytest.mark.parametrize("locks", ["local"], indirect=True)
 def test_slower_host_keeps_its_draft_and_then_uses_the_faster_ones_file(locks, monkeypatch):
-    monkeypatch.setattr(shared_drafts, "is_locked", lambda *_: False)
     monkeypatch.setattr(shared_drafts, "lock_slot", lambda *_: None)
     is_building, may_finish = threading.Event(), threading.Event()
 
@@ -118,6 +117,20 @@ def test_draft_of_another_host_stays_unless_a_lock_or_its_age_shows_it_is_abando
     dsm.save_frozen("t", [1])
     left = [name for name, path in names.items() if path.exists()]
     assert left == (["0u"] if locks == "global" else ["1l", "0u"])
+
+
+def test_source_that_another_host_replaces_during_a_read_is_read_again(monkeypatch):
+    def hash_file(descriptor):
+        reads.append(descriptor)
+        if len(reads) % 2:
+            raise OSError(errno.ESTALE, "Stale file handle")
+        return file_format.hash_file(descriptor)
+
+    reads, rows = [], Path("rows")
+    monkeypatch.setattr(sources, "hash_file", hash_file)
+    for text in "ab":
+        rows.write_text(text)
+        assert dsm.open_frozen("t", build=lambda: [rows.read_text()], sources=rows) == [text]
 
 
 def count_names(inode):

@@ -370,7 +370,17 @@ def test_read_only_file_serves_after_an_upgrade(monkeypatch, caplog):
 
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("stream", [None, list])
-@pytest.mark.parametrize("build", [list, lambda: os.listdir("raw"), lambda: ([], np.zeros(0))])
+@pytest.mark.parametrize(
+    "build",
+    [
+        list,
+        lambda: os.listdir("raw"),
+        lambda: sys.exit("no raw data"),
+        lambda: ([], np.zeros(0)),
+        lambda: [{"rows": [], "count": 0}],
+        lambda: [types.SimpleNamespace(name="corpus", rows=[])],
+    ],
+)
 def test_failed_or_empty_build_after_an_upgrade_leaves_the_old_file(build, stream, caplog):
     is_word_built(lambda word: [word], stream=stream)
     install(base="pass  # a comment")

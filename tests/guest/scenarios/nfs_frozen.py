@@ -34,7 +34,8 @@ def start(function, *arguments):
 def finish(*processes):
     for process in processes:
         process.join()
-    assert [process.exitcode for process in processes] == [0] * len(processes)
+    statuses = [process.exitcode for process in processes]
+    assert not any(statuses), statuses
 
 
 def list_work(folder):

@@ -3,9 +3,10 @@
 . ./checks.bash
 id batch &>/dev/null || useradd --create-home --uid 2000 batch
 for setting in 3,lock 3,nolock 4,lock 4,failing; do
-  for host in one two; do
-    mount_nfs "/mnt/$setting/$host" "vers=${setting/failing/lock}"
-  done
+  options=vers=${setting/failing/lock}
+  # Two mounts of one minor version would be one client, whose delegations the server never recalls.
+  mount_nfs "/mnt/$setting/one" "${options/=4/=4.1}"
+  mount_nfs "/mnt/$setting/two" "${options/=4/=4.2}"
   echo "NFS $setting"
   as_user python3 nfs_frozen.py "/mnt/$setting" "${setting#*,}" "$@"
 done
