@@ -78,6 +78,16 @@ def dask_hosts(threads: int = 2) -> Iterator[Hosts]:
 
 
 @contextmanager
+def shared_host() -> Iterator[Hosts]:
+    """One host with two worker processes, as Ray and Dask's `LocalCluster` have."""
+    distributed = pytest.importorskip("distributed", reason="distributed is not installed")
+    name, options = fresh_name(), {"threads_per_worker": 1, "silence_logs": 50, **LOOPBACK}
+    with distributed.Client(n_workers=2, **options) as client:
+        yield Hosts(client, [name])
+    end(name)
+
+
+@contextmanager
 def start_scheduler():
     """Yield the client of a scheduler that waits for `start_host`."""
     distributed = pytest.importorskip("distributed", reason="distributed is not installed")

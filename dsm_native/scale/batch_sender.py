@@ -1,76 +1,187 @@
-"""Encodes the chunks of one `HostsPool` map, and sends batches of them through its executor."""
+"""Encodes the chunks of a `HostsPool`'s maps and calls, and sends batches of them."""
 
 from __future__ import annotations
 
+import contextlib
 import pickle
+import threading
 from concurrent.futures import Future
 from typing import Any, cast
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.item_pickles import ItemPickler
-from dsm_native.scale.batches import SINGLE, Form, Packed
+from dsm_native.exceptions import WorkerLostError
+from dsm_native.mp.stacks import describe_call
+from dsm_native.scale.batches import CALL, SINGLE, Failure, Form, Run, Task, decode_runs
+from dsm_native.scale.diagnosis import Totals
 from dsm_native.scale.encoding import Calls, Needs, list_future_types, refuse_futures
-from dsm_native.scale.engines import DaskEngine
+from dsm_native.scale.engines import DASK_INLINE_BYTES_MAX, DaskEngine
 from dsm_native.scale.executor import HostsExecutor
 from dsm_native.scale.host_batches import BatchReply
-from dsm_native.scale.messages import PARCEL_BYTES_MIN, Reply
-from dsm_native.scale.parcels import Parcel
+from dsm_native.scale.messages import (
+    PARCEL_BYTES_MIN,
+    Code,
+    Deferred,
+    Reply,
+    Stored,
+    decode,
+    join_parts,
+)
+from dsm_native.scale.meters import name_function
+from dsm_native.scale.node_state import UNLOADED
+from dsm_native.scale.parcels import Parcel, load_stored
 from dsm_native.scale.script_classes import add_script_classes
+from dsm_native.scale.script_state import ScriptState, Snapshot
 from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.item_types import check_for
 
-# Dask logs the last 1,000 messages of each connection with their tasks, but not those of a parcel.
-DASK_INLINE_BYTES_MAX = 1 << 14
+CHECK_S = 2.0  # between two checks that the scheduler still has the pool's key
+
+
+class Session:
+    """The state that all maps and calls of a pool share. Safe from any thread.
+
+    The pool's key on the board is that of an empty parcel. The nodes free their state when it has
+    gone, so the session ends when it and its batches have dropped that parcel.
+    """
+
+    def __init__(self, executor: HostsExecutor, initializer: Any, initargs: Any) -> None:
+        self.executor, self.engine, self.totals = executor, executor._engine, Totals()
+        self._script, self._lock = ScriptState(self.engine), threading.RLock()
+        self._key: Parcel | None = None
+        self._checked_at = 0.0
+        self.needs = Needs(self.engine)  # of the initializer
+        self.initializer: tuple[bytes, Stored] | None = None
+        if initializer is not None:
+            snapshot = Snapshot(self._script)
+            parts = snapshot.split((initializer, initargs), self.needs)
+            self.initializer = snapshot.manifest[0], self._script.store.store(parts, self.needs)
+            self.needs = Needs(self.engine, self.needs, snapshot.manifest[1])
+
+    def open(self) -> tuple[Parcel, ScriptState]:
+        """Return the pool's key and script. Both are new if the scheduler has lost the client."""
+        with self._lock:
+            if self._key is not None and time.monotonic() > self._checked_at + CHECK_S:
+                with contextlib.suppress(Exception):  # the batches report a lost connection
+                    if not self.engine.board.has(self._key.key):
+                        self._key, self._script = None, ScriptState(self.engine)
+                self._checked_at = time.monotonic()
+            if self._key is None:
+                self._key, self._checked_at = Parcel(self.engine, [b""], None), time.monotonic()
+            return self._key, self._script
+
+    def close(self) -> None:
+        """Free the parcels and the nodes' state."""
+        with self._lock:
+            self._key, self._script = None, ScriptState(self.engine)
+            self.needs = Needs(self.engine)
+
+
+class Packed:
+    """An entry of `count` items from the general pickler."""
+
+    def __init__(self, encoded: Any, count: int, size: int, needs: Needs) -> None:
+        self.entry, self.size, self.needs = (encoded, count), size, needs
+
+    def __len__(self) -> int:
+        return self.size
 
 
 class BatchSender:
     """Holds the function as it was at the start of the map. One thread encodes, and one sends."""
 
-    def __init__(self, executor: HostsExecutor, function: Any, form: Form) -> None:
-        self.form, self._executor = form, executor
-        engine = self._engine = executor._engine
-        self._needs = Needs(engine, executor._needs)
-        code = self._needs.encode_code(add_script_classes(engine, function))
-        self._function = code._replace(is_fresh=has_state(function))
+    def __init__(
+        self,
+        session: Session,
+        function: Any,
+        layout: int,
+        chunksize: int = 1,
+        is_star: bool = False,
+    ) -> None:
+        self._session, self._engine = session, session.engine
+        self._key, self._script = session.open()
+        self.form = Form(self._key.key, name_function(function), layout, chunksize)
+        snapshot = self._snapshot = Snapshot(self._script)
+        needs = self._needs = Needs(self._engine, session.needs)
+        parts = snapshot.split(add_script_classes(self._engine, function), needs)
+        store, is_fresh = self._script.store, has_state(function)
+        if layout != CALL or sum(map(len, parts)) < PARCEL_BYTES_MIN:
+            stored = store.store(parts, needs)
+        else:
+            stored = store.store_argument(parts, needs) or Stored(
+                pickle.dumps(Deferred(decode, join_parts(parts)), 5), ()
+            )
+        self._task = Task(self.form, session.initializer, b"", stored, is_fresh, is_star, None)
 
         def encode_classes(classes: list[Any]) -> bytes | None:
-            needs = Needs(engine)
-            data, *buffers = needs.split(classes)
+            needs = Needs(session.engine)
+            data, *buffers = snapshot.split(classes, needs)
             is_plain = not (buffers or needs.parcels or needs.handles)
             return data if is_plain and len(data) < PARCEL_BYTES_MIN else None
 
         self.pickler = ItemPickler(encode_classes, _check_for)  # its table only grows
         self._has_packed = False
-        self._parcels: dict[Future[Reply], Parcel | None] = {}
 
     def pack(self, chunk: Any) -> Packed:
-        """Encode a chunk that `pickler` has refused."""
-        items, needs = [chunk] if self.form.layout == SINGLE else chunk, Needs(self._engine)
-        refuse_futures(items)
+        """Encode a chunk that `pickler` has refused, or the arguments and keywords of a call."""
+        layout, needs = self.form.layout, Needs(self._engine)
+        items = [chunk] if layout in (SINGLE, CALL) else chunk
+        refuse_futures((*chunk[0], *chunk[1].values()) if layout == CALL else items)
         self._has_packed = True
-        return Packed(needs.encode_value(chunk), len(items), needs)
+        parts = self._snapshot.split(chunk, needs)
+        size = sum(map(len, parts))
+        if size >= PARCEL_BYTES_MIN and (stored := self._script.store.store_argument(parts, needs)):
+            parts = [pickle.dumps(Deferred(load_stored, stored), 5)]
+            size = len(parts[0]) + sum(one.unreported_bytes for one in needs.parcels.values())
+        return Packed(join_parts(parts), len(items), size + needs.call_bytes, needs)
 
-    def send(self, entries: list[Any]) -> Future[Reply]:
-        """Start a batch on any host. The future also reports a failure to submit it."""
-        packed = [one for one in entries if type(one) is Packed] if self._has_packed else []
-        needs = Needs(self._engine, *(one.needs for one in packed))
-        form, parcel = self.form._replace(classes=self.pickler.definitions), None
+    def send(self, entries: list[Any], start: int = -1) -> Future[Reply]:
+        """Start a batch with its first chunk's number. The future reports a failure to submit."""
+        classes = self.pickler.definitions  # the manifest is read later, so it covers them
+        manifest, needs = self._snapshot.manifest
+        packed = [one.needs for one in entries if type(one) is Packed] if self._has_packed else []
+        needs, parcel = Needs(self._engine, self._needs, needs, *packed), None
         try:
+            if packed:
+                entries = [one.entry if type(one) is Packed else one for one in entries]
             data = pickle.dumps(entries, 5)  # or Dask's scheduler would unpickle each entry
-            if type(self._engine) is DaskEngine and len(data) > DASK_INLINE_BYTES_MAX:
+            if (
+                type(self._engine) is DaskEngine
+                and len(data) > DASK_INLINE_BYTES_MAX
+                and start >= 0
+            ):
                 parcel = Parcel(self._engine, [data], None)
-            calls = Calls(data if parcel is None else parcel.source, needs, form=form)
-            batch = self._executor._start_chunk(None, self._function, self._needs, calls)
-            self._parcels[batch] = parcel
+            task = pickle.dumps(self._task._replace(manifest=manifest, classes=classes), 5)
+            self._session.totals.add_batch(len(data) + len(task), needs.parcels.values())
+            first = start * self.form.chunksize
+            calls = Calls(data if parcel is None else parcel.source, needs, 0, self.form, first)
+            batch = self._session.executor._start_chunk(None, Code(task), needs, calls)
+            retained = [parcel, self._key]
+            batch.add_done_callback(lambda _: retained.clear())
             return batch
         except Exception as error:
             failed: Future[Reply] = Future()
             failed.set_exception(error)
             return failed
 
-    def receive(self, batch: Future[Reply]) -> BatchReply:
-        """Return the reply of a finished batch, or raise the error of all its chunks."""
-        self._parcels.pop(batch, None)
-        return cast(BatchReply, self._executor._await_reply(batch, None))
+    def receive(self, batch: Future[Reply], start: int = -1, count: int = 1) -> BatchReply:
+        """Return the reply of a finished batch of `count` chunks, or raise the error of all."""
+        try:
+            reply = cast(BatchReply, self._session.executor._await_reply(batch, None))
+        except WorkerLostError as error:
+            size = self.form.chunksize
+            call = describe_call(self.form.name, start * size, count * size)
+            raise WorkerLostError(f"{error}; it had the batch of {call}") from error.__cause__
+        self._session.totals.add_reply(reply)
+        return reply
+
+    def decode(self, outcomes: list[Any]) -> list[Run]:
+        """Decode the outcomes of consecutive chunks."""
+        runs = decode_runs(outcomes)
+        errors = [run.error for run in runs if isinstance(run, Failure)]
+        for number in {vars(error).pop(UNLOADED, None) for error in errors} - {None}:
+            self._script.forget_deliveries(number)
+        return runs
 
 
 def _check_for(kind: type) -> Any:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
 from typing import Any
 
 from dsm_native.mp.report import ChunkReport, PoolReport, WorkerReport
 from dsm_native.mp.stacks import format_stack
 from dsm_native.scale.engines import Engine
-from dsm_native.scale.messages import Chunk, Reply
+from dsm_native.scale.host_batches import BatchReply
 from dsm_native.scale.meters import Reading, decode_name, read_stacks
+from dsm_native.scale.parcels import Parcel
 
 HOSTS_ANSWER_S = 15.0  # Ray may have to start a worker
 
@@ -22,20 +24,15 @@ class Totals:
         self._readings: dict[Any, Reading] = {}
         self._chunks = self._lost = self._bytes_sent = self._bytes_received = 0
 
-    def add_chunk(self, chunk: Chunk, parcels: Any) -> None:
-        """Count the bytes of a batch or a single call, and of the parcels that are new."""
-        calls: Any = chunk.calls
-        if chunk.form is None:
-            size = sum(map(len, calls))
-        else:
-            size = len(calls) if type(calls) is bytes else calls.size
+    def add_batch(self, size: int, parcels: Iterable[Parcel]) -> None:
+        """Count the bytes of a batch's message, and of the parcels that are new."""
         with self._lock:
-            self._bytes_sent += size + len(chunk.function.data)
+            self._bytes_sent += size
             for parcel in parcels:
                 self._bytes_sent += parcel.unreported_bytes
                 parcel.unreported_bytes = 0
 
-    def add_reply(self, reply: Reply) -> None:
+    def add_reply(self, reply: BatchReply) -> None:
         """Count a reply, which may be older than an earlier one."""
         with self._lock:
             self._chunks += len(reply.outcomes)

@@ -60,9 +60,10 @@ class Needs:
             self.handles.add(handle)
         return NotImplemented
 
-    def split(self, value: Any, bytes_min: int = LARGE_BYTES) -> Parts:
-        """Pickle a part of a call."""
-        return split_value(partial(pickle_for_host, observer=self._observe), value, bytes_min)
+    def split(self, value: Any, bytes_min: int = LARGE_BYTES, **options: Any) -> Parts:
+        """Pickle a part of a call. The options are those of `pickled`."""
+        dump = partial(pickle_for_host, observer=self._observe, **options)
+        return split_value(dump, value, bytes_min)
 
     def publish(self, value: Any) -> Parcel:
         """Publish a value whose arrays are all read-only in the calls."""
@@ -137,12 +138,13 @@ def refuse_futures(arguments: Iterable[Any]) -> None:
 
 
 class Calls(NamedTuple):
-    """The encoded calls of one chunk. See `Chunk` for `whole_length` and `form`."""
+    """The encoded calls of one chunk. See `Chunk` for the last three fields."""
 
     calls: Sequence[Any]
     needs: Needs
     whole_length: int = 0
     form: Form | None = None
+    first: int = -1
 
     @property
     def length(self) -> int:

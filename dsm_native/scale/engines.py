@@ -30,6 +30,8 @@ from dsm_native.scale.sources import DaskSource, Pieces, RaySource
 COUNTS_MAX = 100_000  # above this, Dask's scheduler drops the counts of finished calls
 WITHDRAWN = 1 << 40  # the start count of a call that must not start
 RAY_DIRECT_BYTES_MAX = 1 << 26  # a second copy of this size costs less than one more Ray worker
+# Dask logs the last 1,000 messages of each connection with their tasks, but not those of a parcel.
+DASK_INLINE_BYTES_MAX = 1 << 14
 Run = Callable[..., Any]
 
 

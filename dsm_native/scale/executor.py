@@ -27,7 +27,6 @@ from dsm_native.attached import has_application
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.etcd.namesakes import note_on_hosts
 from dsm_native.exceptions import UsageError, WorkerLostError
-from dsm_native.scale.diagnosis import Totals
 from dsm_native.scale.encoding import (
     CALLS_MAX,
     Calls,
@@ -125,7 +124,6 @@ class HostsExecutor(futures.Executor):
         self._running: dict[futures.Future[Any], object] = {}
         self._lock = threading.Condition()
         self._is_shut_down = False
-        self._totals: Totals | None = None  # a `HostsPool` sets them
         # Results are unpickled in this thread, so that the engine's thread stays free.
         self._reader = futures.ThreadPoolExecutor(1, "dsm hosts")
 
@@ -192,9 +190,7 @@ class HostsExecutor(futures.Executor):
         if needs.handles:
             inbox = self._inbox() or Inbox(self._engine.board)
             self._inbox, chunk.inbox = weakref.ref(inbox), inbox.key
-        chunk.is_metered = self._totals is not None
-        if self._totals is not None:
-            self._totals.add_chunk(chunk, needs.parcels.values())
+        chunk.first = calls.first
         sources = [parcel.source for parcel in needs.parcels.values()]
         future = self._engine.submit(host, self._retries, run, chunk, *sources)
         with self._lock:
@@ -222,8 +218,6 @@ class HostsExecutor(futures.Executor):
         try:
             reply = chunk.result(time_left(deadline))
             _warn_of_local_objects(reply)  # the future's callbacks may run later
-            if self._totals is not None:
-                self._totals.add_reply(reply)
             return reply
         except Exception as error:
             if self._engine.is_loss(error):

@@ -2,6 +2,7 @@
 
 Each worker opens the host's cluster once, and all workers of a host share it. A node retains an
 unpickled initializer or function, with the parcels in it, while the worker refers to its entry.
+The state of a pool has a lease instead (node_state.py).
 """
 
 from __future__ import annotations
@@ -9,27 +10,29 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
+from dsm_native._base.cgroups import processors
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import get_retained, retain
-from dsm_native._base.stale_segments import detached
-from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._base.stale_segments import FOLDER, detached
+from dsm_native._base.validation import NODES_MAX, OWN_REGIONS
 from dsm_native._native.cluster.census import list_records
+from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
+from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.namesakes import NAMES_MAX
 from dsm_native.exceptions import DSMError, UsageError
-from dsm_native.scale.batches import Form, run_entries
+from dsm_native.scale.batches import run_entries
 from dsm_native.scale.code_changes import follow_code_changes
 from dsm_native.scale.host_batches import run_batch
 from dsm_native.scale.local_handles import post_foreign, select_foreign
 from dsm_native.scale.messages import (
     ATOMS,
-    KILLED,
     PARCEL_BYTES_MIN,
     Chunk,
     Code,
@@ -40,7 +43,8 @@ from dsm_native.scale.messages import (
     encode_failure,
     run_call,
 )
-from dsm_native.scale.meters import add_meter, get_meter
+from dsm_native.scale.meters import Address, get_meter
+from dsm_native.scale.node_state import hold_lease
 from dsm_native.scale.parcels import HostCopy, hold_parcel, load_private
 from dsm_native.scale.sources import Source
 from dsm_native.shipping.namespaces import Afresh
@@ -54,7 +58,6 @@ LINGER_S = 60  # an engine may stop all its workers between two chunks
 INITIALIZED_MAX = 4  # executors per worker whose initializers' globals the nodes retain
 FUNCTIONS_MAX = 64  # per executor
 MAP_COPIES_MAX = 2  # of those, the copies that belong to one map. Its calls may have enlarged them.
-Address = tuple[str, str] | None  # of a pool's `Meter`
 
 
 def initialize(initializer: tuple[Any, Any]) -> None:
@@ -67,18 +70,13 @@ def _defer_loading(code: Code) -> Any:
     return Pickled(code.data) if type(code.data) is bytes else Deferred(load_private, code.data)
 
 
-def _wrap_function(code: Code, form: bool | Form, meter: Address) -> Any:
-    function = _defer_loading(code)
-    if meter is not None:
-        function = Deferred(add_meter, meter, function)
+def _wrap_function(code: Code, is_whole: bool, meter: Address | None) -> Any:
     # The list counts as state, so that the cluster's own table does not retain the function.
-    if isinstance(form, Form):
-        classes = form.classes and Pickled(form.classes)
-        task = partial(run_entries, function, form._replace(classes=None), classes, [])
-    else:
-        task = partial(run_call, function, [])
-        if form:
-            return Afresh(Chunked(task))
+    if meter is not None:
+        return partial(run_entries, _defer_loading(code), meter, [])
+    task = partial(run_call, _defer_loading(code), [])
+    if is_whole:
+        return Afresh(Chunked(task))
     return Afresh(task) if code.is_fresh else task
 
 
@@ -95,6 +93,21 @@ def open_host_cluster(name: str, options: dict[str, Any]) -> Cluster:
     return cluster
 
 
+def identify_host(name: str) -> tuple[str, int, str]:
+    """Return a value that is equal for the workers that reach one cluster by this name."""
+    return os.uname().nodename, os.stat(FOLDER).st_dev, os.environ.get(HOST_VARIABLE, name)
+
+
+def describe_host(settings: bytes) -> tuple[Hashable, int]:
+    """Return this host's identity, and the number of nodes that it has or will start."""
+    name, options, *_ = pickle.loads(settings)
+    host, count = identify_host(name), options.get("nodes")
+    if count is None:
+        with contextlib.suppress(DSMError), contextlib.closing(attach_reader(host[2])) as handle:
+            count = sum(state == "up" for state, _, _ in node_table(handle).values())
+    return host, count or min(processors(), NODES_MAX)
+
+
 class _Runner:
     """This worker's counterpart of all executors with the same settings and initializer."""
 
@@ -109,19 +122,19 @@ class _Runner:
         )
         self.submitter: Submitter = submitter_of(executor)
         self.submitter.at_exit = False  # or the scheduler would retain it after its last map
-        self.functions: dict[tuple[bool | Form, Code, Address], Function] = {}
+        self.functions: dict[tuple[bool, Code, Address | None], Function] = {}
 
-    def prepare(self, code: Code, form: bool | Form, meter: Address) -> Function:
-        """Return the entry of a function. `form` is that of a batch, or True for a whole chunk."""
+    def prepare(self, code: Code, is_whole: bool, meter: Address | None = None) -> Function:
+        """Return the entry of a function. With a meter, the code is the `Task` of a batch."""
         with _opening.get():
-            if (entry := self.functions.pop((form, code, meter), None)) is None:
+            if (entry := self.functions.pop((is_whole, code, meter), None)) is None:
                 entry = self.submitter.encode_function(
-                    _wrap_function(code, form, meter), mapped=True
+                    _wrap_function(code, is_whole, meter), mapped=True
                 )
             else:
                 self.submitter.scheduler.follow(entry)
             if len(code.data) < PARCEL_BYTES_MIN:
-                self.functions[form, code, meter] = entry
+                self.functions[is_whole, code, meter] = entry
             if code.copy_id:
                 for key in [key for key in self.functions if key[1].copy_id][:-MAP_COPIES_MAX]:
                     del self.functions[key]
@@ -165,21 +178,24 @@ def run(chunk: Chunk, *sources: Source) -> Reply:
     """Run the calls of a chunk on the host's nodes. `sources` are those of its parcels."""
     with _opening.get():
         follow_code_changes(chunk.executor)
-        meter = get_meter(chunk.executor) if chunk.is_metered else None
+        meter = get_meter(chunk.executor) if chunk.form else None
     runner, board = _get_runner(chunk.settings, chunk.initializer), chunk.open_board()
     if foreign := select_foreign(chunk.handles):
         post_foreign(board, chunk.inbox, foreign)
     hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)
     copies = list(map(hold, chunk.parcels, sources))
     try:
-        reply = _run_calls(runner, chunk, meter.address if meter else None)
+        if meter is None:
+            reply = _run_calls(runner, chunk)
+        else:
+            hold_lease(runner.cluster, board, chunk.form.pool)
+            function = runner.prepare(chunk.function, False, meter.address)
+            reply = run_batch(runner.submitter, function, chunk, meter)
     finally:
         copies.clear()
         for parcel in chunk.parcels:
             retain((_check_users, parcel), None, partial(_check_users, parcel))
     reply.foreign = foreign
-    if meter is not None:
-        reply.readings = meter.read()
     if chunk.lists_objects:
         with contextlib.suppress(DSMError):  # the outcomes matter more
             reply.objects = _list_objects(runner.cluster)
@@ -197,22 +213,19 @@ def _list_objects(cluster: Cluster) -> list[tuple[str, str]]:
     return objects[:NAMES_MAX]
 
 
-def _run_calls(runner: _Runner, chunk: Chunk, meter: Address) -> Reply:
-    if (form := chunk.form) is not None:
-        return run_batch(runner.submitter, runner.prepare(chunk.function, form, meter), chunk, form)
-    outcomes = each_of(runner.submitter, _start_calls(runner, chunk, meter))
+def _run_calls(runner: _Runner, chunk: Chunk) -> Reply:
+    outcomes = each_of(runner.submitter, _start_calls(runner, chunk))
     reply = Reply(outcomes, [])
     if not ATOMS.issuperset(map(type, outcomes)):  # a killed node's call has an exception
-        reply.lost = sum(isinstance(outcome, KILLED) for outcome in outcomes)
         reply.outcomes = [
             encode_failure(o) if isinstance(o, BaseException) else o for o in outcomes
         ]
     return reply
 
 
-def _start_calls(runner: _Runner, chunk: Chunk, meter: Address) -> MapResults:
+def _start_calls(runner: _Runner, chunk: Chunk) -> MapResults:
     submitter, calls = runner.submitter, chunk.calls
-    function = runner.prepare(chunk.function, bool(chunk.whole_length), meter)
+    function = runner.prepare(chunk.function, bool(chunk.whole_length))
     if chunk.whole_length:
         results = MapResults(submitter, 1, wrapped=True, whole=True)
         group = Deferred(decode_whole, calls[0], chunk.revisions)

@@ -7,28 +7,26 @@ entry finishes, and so does each entry that has started, with all its retries.
 
 from __future__ import annotations
 
+import os
 import pickle
+from collections.abc import Callable
 from concurrent.futures import CancelledError
 from itertools import chain, groupby
 from typing import Any
 
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
-from dsm_native.etcd.application import observe_revisions
-from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, TIMED, Form, Packed
-from dsm_native.scale.messages import (
-    KILLED,
-    NUMBERS,
-    Chunk,
-    Deferred,
-    Reply,
-    decode,
-    encode_failure,
-)
+from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
+from dsm_native.mp.deaths import STACK_CHARACTERS_MAX
+from dsm_native.mp.stacks import describe_call, format_stack
+from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, LISTED, TIMED
+from dsm_native.scale.messages import NUMBERS, Chunk, Reply, encode_failure
+from dsm_native.scale.meters import Meter
 from dsm_native.shipping.packing import unpack
 from dsm_native.tasks.maps import each_of, submit_all, submit_group
 from dsm_native.tasks.submitter import Submitter
 
+POLL_S = 0.1  # between two checks of a running batch
 OVERRUN_S, OVERRUN_BYTES = 2 * BATCH_S, 4 * BATCH_BYTES
 _UNSTARTED = CancelledError()  # the outcome of an entry that returns to the submitter
 
@@ -42,11 +40,15 @@ class BatchReply(Reply):
         entry_seconds: That of a recent entry on its node, or 0 if it is unknown.
         size: The approximate bytes of the outcomes.
         width: The number of the host's nodes.
+        lost: The number of outcomes that report a killed node.
+        readings: Those of the pool's `Meter`.
     """
+
+    readings: dict[Any, Any]
 
     def __init__(self, outcomes: list[Any], seconds: float, entry_ns: int, width: int) -> None:
         self.spans, self.seconds, self.width = [(len(outcomes), True)], seconds, width
-        self.size, self.entry_seconds = 0, entry_ns / 1e9
+        self.size, self.lost, self.entry_seconds = 0, 0, entry_ns / 1e9
         if (kinds := set(map(type, outcomes))) <= {bytes, str}:
             self.size = sum(map(len, outcomes))
         elif not kinds <= NUMBERS:
@@ -59,7 +61,7 @@ class BatchReply(Reply):
     def _prepare(self, outcome: Any, tables: dict[bytes, bytes]) -> Any:
         """Count an outcome's bytes, and return it as it is sent."""
         if isinstance(outcome, BaseException):  # as that of a killed node's call
-            self.lost += isinstance(outcome, KILLED)
+            self.lost += isinstance(outcome, WorkerLostError)
             outcome = [encode_failure(outcome)]
         if (kind := type(outcome)) is dict:
             return {"calls": [self._prepare(one, tables) for one in outcome["calls"]]}
@@ -70,81 +72,115 @@ class BatchReply(Reply):
         return outcome
 
     def count_bytes(self) -> int:
+        """Return the approximate size of the serialized outcomes."""
         return max(self.size, 8 * len(self.outcomes))
 
     def __sizeof__(self) -> int:
         return self.size + 32 * len(self.outcomes)
 
 
-def run_batch(submitter: Submitter, function: Function, chunk: Chunk, form: Form) -> BatchReply:
+def run_batch(submitter: Submitter, function: Function, chunk: Chunk, meter: Meter) -> BatchReply:
     """Run the entries of a batch, or as many as its limits allow."""
     if type(chunk.calls) is bytes:
         entries = pickle.loads(chunk.calls)
     else:
         entries = unpack(b"".join(chain.from_iterable(chunk.calls)))
-    started = time.monotonic()
-    if form.layout == TIMED:
-        outcomes, entry_ns = _run_timed(submitter, function, chunk, entries), 0
-    else:
-        results = _run_map(submitter, function, chunk, entries)
-        outcomes = each_of(submitter, results)
-        entry_ns = 0 if chunk.function.is_fresh else results.each_ns  # it omits the fresh copy
-    return BatchReply(outcomes, time.monotonic() - started, entry_ns, submitter.width)
-
-
-def _run_map(
-    submitter: Submitter, function: Function, chunk: Chunk, entries: list[Any]
-) -> MapResults:
-    """Return when no further entry will start."""
-    if Packed in set(map(type, entries)):  # a node's own unpickling uses the initializer's globals
-        entries = [(Deferred(decode, it.encoded),) if type(it) is Packed else it for it in entries]
-    if chunk.revisions:  # as plain data, so that the entries still travel in groups
-        revisions = pickle.dumps(chunk.revisions)
-        entries = [[revisions, entry] for entry in entries]
-    is_sliced = not chunk.function.is_fresh
-    results = MapResults(submitter, submitter.width, wrapped=True, sliced=is_sliced)
-    results.finishes_retries = True  # a returned entry would get all its retries again
-
-    def is_over() -> bool:
-        finished = results.created - results.missing
-        return not results.missing or finished * results.result_bytes > OVERRUN_BYTES
-
-    submit_all(submitter, Supply(function, results, entries, submitter.payloads))
+    batch = _Batch(submitter, function, chunk, meter)
     try:
-        submitter.scheduler.wait_until(is_over, OVERRUN_S)
-        submitter.scheduler.wait_until(lambda: results.missing < results.created, None)
-        results.stop(_UNSTARTED)
+        outcomes = (batch.run_timed if chunk.form.layout == TIMED else batch.run_map)(entries)
     except BaseException:
-        submitter.scheduler.abandon(results)
+        for results in batch.maps:
+            submitter.scheduler.abandon(results)
         raise
-    return results
+    reply = BatchReply(outcomes, time.monotonic() - batch.started, batch.entry_ns, submitter.width)
+    reply.readings = meter.read()
+    return reply
 
 
-def _run_timed(
-    submitter: Submitter, function: Function, chunk: Chunk, entries: list[Any]
-) -> list[Any]:
-    """Run each entry as a map of its own on one node, because a node times the items of a map."""
-    outcomes: list[Any] = []
-    deadline, size = time.monotonic() + OVERRUN_S, 0
-    while wave := entries[len(outcomes) : len(outcomes) + submitter.width]:
-        maps = []
-        try:
-            for entry in wave:
-                count = entry.count
+class _Batch:
+    """The run of one batch. `maps` are its latest ones in the host's cluster."""
+
+    def __init__(
+        self, submitter: Submitter, function: Function, chunk: Chunk, meter: Meter
+    ) -> None:
+        self._submitter, self._function, self._chunk = submitter, function, chunk
+        self._meter, self.started, self.entry_ns = meter, time.monotonic(), 0
+        self.maps: list[MapResults] = []
+
+    def _wait_until(self, is_done: Callable[[], bool]) -> None:
+        while not self._submitter.scheduler.wait_until(is_done, POLL_S):
+            if timeout := self._submitter.timeout:
+                self._meter.sample_late_calls(max(timeout - 3 * POLL_S, timeout / 2))
+
+    def _is_overdue(self) -> bool:
+        return time.monotonic() > self.started + OVERRUN_S
+
+    def run_map(self, entries: list[Any]) -> list[Any]:
+        submitter, items = self._submitter, entries
+        if self._chunk.revisions:  # as plain data, so that the entries still travel in groups
+            revisions = pickle.dumps(self._chunk.revisions)
+            items = [[revisions, entry] for entry in entries]
+        self.maps = [results := MapResults(submitter, submitter.width, wrapped=True)]
+        results.finishes_retries = True  # a returned entry would get all its retries again
+
+        def is_over() -> bool:
+            finished = results.created - results.missing
+            is_large = finished * results.result_bytes > OVERRUN_BYTES
+            return not results.missing or is_large or (finished > 0 and self._is_overdue())
+
+        submit_all(submitter, Supply(self._function, results, items, submitter.payloads))
+        self._wait_until(is_over)
+        results.stop(_UNSTARTED)
+        self._wait_until(lambda: not results.missing)
+        outcomes, self.entry_ns = each_of(submitter, results), results.each_ns
+        if results.failure is not None:
+            for index, outcome in enumerate(outcomes):
+                if isinstance(outcome, WorkerLostError):
+                    outcomes[index] = self._explain(outcome, index, 0)
+        return outcomes
+
+    def run_timed(self, entries: list[Any]) -> list[Any]:
+        """Run each entry as a map of its own on one node, because a node times a map's items."""
+        submitter, outcomes, size = self._submitter, list[Any](), 0
+        while wave := entries[len(outcomes) : len(outcomes) + submitter.width]:
+            self.maps, started = [], time.monotonic()
+            for encoded, count in wave:
                 results = MapResults(submitter, 1, wrapped=True, whole=True, stop_within=count)
-                items = Deferred(_load_after, chunk.revisions, Deferred(decode, entry.encoded))
-                maps.append(submit_group(submitter, function, results, items, count))
-            outcomes += [{"calls": each_of(submitter, results)} for results in maps]
-        except BaseException:
-            for results in maps:
-                submitter.scheduler.abandon(results)
-            raise
-        size += sum(results.created * results.result_bytes for results in maps)
-        if size > OVERRUN_BYTES or time.monotonic() > deadline:
-            break
-    return outcomes + [_UNSTARTED] * (len(entries) - len(outcomes))
+                group = self._chunk.revisions, encoded
+                self.maps.append(submit_group(submitter, self._function, results, group, count))
+            self._wait_until(lambda: not any(results.missing for results in self.maps))
+            self.entry_ns = int((time.monotonic() - started) * 1e9)
+            for results in self.maps:
+                calls = [
+                    self._explain(one, len(outcomes), at)
+                    if isinstance(one, WorkerLostError)
+                    else one
+                    for at, one in enumerate(each_of(submitter, results))
+                ]
+                outcomes.append({"calls": calls})
+                size += results.created * results.result_bytes
+            if size > OVERRUN_BYTES or self._is_overdue():
+                break
+        return outcomes + [_UNSTARTED] * (len(entries) - len(outcomes))
 
-
-def _load_after(revisions: list[tuple[str, int]], value: Any) -> Any:
-    observe_revisions(revisions)
-    return value
+    def _explain(self, error: WorkerLostError, index: int, offset: int) -> WorkerLostError:
+        """Name the host, the function and the item of a call that has lost its node."""
+        form, first, settings = self._chunk.form, self._chunk.first, self._submitter.settings
+        running, dump = self._meter.explain_death(error.pid)
+        offset = (running or 0) if form.layout == LISTED else offset
+        call = describe_call(
+            form.name, first if first < 0 else first + index * form.chunksize + offset, 1
+        )
+        place = f"worker {error.pid} on host {os.uname().nodename!r}"
+        attempt = f"on its last attempt (retries={settings.retries})"
+        activity = f"while {'preparing' if running is None else 'running'} {call}"
+        if isinstance(error, TaskTimeoutError):
+            limit = f"task_timeout={settings.task_timeout:g}"
+            text = f"a call ran for longer than {limit} in {place} {attempt} {activity}"
+        elif "was lost" in str(error) and "to stop another task" not in str(error):
+            text = f"a call lost {place} {attempt}: {error.ending} {activity}"
+        else:
+            text = f"cannot run {call} on host {os.uname().nodename!r}: {error}"
+        if stack := format_stack(dump, all_threads=False)[-STACK_CHARACTERS_MAX:]:
+            text += f"\nStack of the worker (most recent call last):\n{stack}"
+        return type(error)(text, error.pid, error.ending)

@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.open_items import note_failure
 from dsm_native.etcd.application import observe_revisions, observed_revisions
-from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.scale.boards import OpenBoard
 from dsm_native.scale.local_handles import (
     MARKS,
@@ -35,7 +34,6 @@ from dsm_native.tasks.outcomes import failure, failure_of
 from dsm_native.tasks.payloads import LARGE_BYTES
 
 PARCEL_BYTES_MIN = 65536  # smaller code is part of each chunk
-KILLED = WorkerLostError, TaskTimeoutError
 NUMBERS = frozenset((int, float, bool, type(None)))
 ATOMS = NUMBERS | {str}
 
@@ -56,6 +54,13 @@ class Code(NamedTuple):
     is_fresh: bool = False
 
 
+class Stored(NamedTuple):
+    """A pickle, or None if it is in the first parcel, and the parcels of its buffers."""
+
+    stream: bytes | None
+    parcels: tuple[str, ...]
+
+
 class Chunk:
     """Calls of one function. Dask would search a tuple or a dataclass for its own tasks."""
 
@@ -66,28 +71,21 @@ class Chunk:
     calls: Sequence[Any]
     whole_length: int  # if not 0, `calls` has one encoded list of that many calls, for one node
     form: Any  # if not None, `calls` is the pickle or the `Source` of a batch (batches.py)
+    first: int  # the position of a batch's first item in its map, or -1 for a single call
     revisions: list[tuple[str, int]]
     parcels: list[str]
     handles: set[LocalHandle]
     inbox: str
     lists_objects: bool  # whether the reply names the objects of the host's cluster
-    is_metered: bool  # whether the reply has `readings`
     open_board: OpenBoard
 
 
 class Reply:
     """The encoded outcomes of a chunk, and the handles that were foreign to its host."""
 
-    readings: dict[Any, Any]  # see meters.py
-    lost = 0  # the outcomes that report a killed node
-
     def __init__(self, outcomes: list[Any], foreign: list[LocalHandle]) -> None:
         self.outcomes, self.foreign = outcomes, foreign
         self.objects: list[tuple[str, str]] = []  # see etcd/namesakes.py
-
-    def count_bytes(self) -> int:
-        """Return the approximate size of the serialized outcomes."""
-        return sum(8 if type(one) in NUMBERS else len(one) for one in self.outcomes)
 
     def __sizeof__(self) -> int:  # Dask spills results by their size
         if NUMBERS.issuperset(map(type, self.outcomes)):
@@ -141,9 +139,10 @@ def run_call(function: Callable[..., Any], _state: object, call: Any) -> Any:
         return encode_failure(error)
 
 
-def encode_result(result: Any, revisions: list[tuple[str, int]]) -> Any:
+def encode_result(result: Any, revisions: list[tuple[str, int]], extension: Any = None) -> Any:
     """Encode a result as an outcome."""
-    parts = split_value(pickled, (True, result, revisions), LARGE_BYTES)
+    dump = partial(pickled, extension=extension)
+    parts = split_value(dump, (True, result, revisions), LARGE_BYTES)
     if b"dsm_native" in parts[0] and any(mark.encode() in parts[0] for mark in MARKS):
         handles: set[LocalHandle | None] = set()
 
@@ -151,7 +150,7 @@ def encode_result(result: Any, revisions: list[tuple[str, int]]) -> Any:
             handles.add(describe_handle(value))
             return NotImplemented
 
-        encoded = join_parts(split_value(partial(pickled, observer=observe), result, LARGE_BYTES))
+        encoded = join_parts(split_value(partial(dump, observer=observe), result, LARGE_BYTES))
         checked = Deferred(_decode_with_handles, encoded, handles - {None})
         return pickle.dumps((True, checked, revisions), 5)
     return join_parts(parts)

@@ -2,7 +2,8 @@
 
 A worker has one anonymous file for each recent pool. Each process that runs the worker's calls
 appends a record to it, which only that process writes. The records outlive killed processes, and
-each reply carries them. A process that cannot open the file runs its calls unmeasured.
+each reply carries them. A second file has a range for each record, to which a
+crashing process writes its stack. A process that cannot open the files runs its calls unmeasured.
 """
 
 from __future__ import annotations
@@ -27,15 +28,16 @@ from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor
-from dsm_native._native.tasks.call_meter import RECORD_FORMAT, Metered
+from dsm_native._native.tasks.call_meter import RECORD_FORMAT
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.arrays.memory_files import create_memfd
 
 POOLS_MAX = 16  # whose files a process keeps open
-ANSWER_S = 2.0
-_PREFIX, _STACKS = "dsm-meter-", "dsm-stacks"
-_RECORD = struct.Struct(RECORD_FORMAT + "2Qd2q56x")  # in four cache lines of its own
-_NAMED = type, FunctionType, MethodType, BuiltinFunctionType
+ANSWER_S, LATE_ANSWER_S = 2.0, 0.1
+_PREFIX, _CRASHES, _STACKS = "dsm-meter-", "dsm-crashes-", "dsm-stacks"
+_CRASH_BYTES = 1 << 16
+_RECORD = struct.Struct(RECORD_FORMAT + "2Qd2q48xQ")  # in four cache lines of its own
+_NAMED = type, FunctionType, MethodType, BuiltinFunctionType, type(lru_cache(int))
 _RUNNER_FRAME = re.compile(r'^  File ".*dsm_native/scale/(batches|messages)\.py"', re.M)
 
 
@@ -53,6 +55,7 @@ class Record(NamedTuple):
     created_at: float
     earlier_cpu_ns: int
     stack_file: int  # the descriptor to which SIGURG writes the stacks, or -1
+    calls_before_chunk: int
 
 
 class Reading(NamedTuple):
@@ -85,13 +88,40 @@ def decode_name(name: bytes) -> str:
 # ---- in a worker ---------------------------------------------------------------------------------
 
 
+Address = tuple[str, str, str]  # the paths of a `Meter`'s files, and their name
+
+
 class Meter:
-    """The file of one pool. Nodes open it by `address`."""
+    """The files of one pool. Nodes open them by `address`."""
 
     def __init__(self, pool: bytes) -> None:
         name = f"{_PREFIX}{pool.hex()}-{urandom(8).hex()}"
         self._file = OwnedDescriptor(create_memfd(name))
-        self.address = f"/proc/{os.getpid()}/fd/{self._file.number}", name
+        self._crashes = OwnedDescriptor(create_memfd(name.replace(_PREFIX, _CRASHES)))
+        folder = f"/proc/{os.getpid()}/fd"
+        self.address = f"{folder}/{self._file.number}", f"{folder}/{self._crashes.number}", name
+        self._late_stacks: dict[int, tuple[int, str]] = {}  # by pid, with the start of the call
+
+    def sample_late_calls(self, seconds: float) -> None:
+        """Record the stacks of the calls that have run for so long, before their timeout."""
+        for record in _read_records(self._file.number):
+            is_late = 0 < record.running_since < (time.monotonic() - seconds) * 1e9
+            if is_late and self._late_stacks.get(record.pid, (0,))[0] != record.running_since:
+                self._late_stacks[record.pid] = record.running_since, ""
+                with contextlib.suppress(OSError):  # it has exited, or reports no stacks
+                    dump = _request_stack(record, time.monotonic() + LATE_ANSWER_S)
+                    self._late_stacks[record.pid] = record.running_since, dump
+
+    def explain_death(self, pid: int) -> tuple[int | None, str]:
+        """Return the place in its chunk of the call that a process was running, and its stack."""
+        for index, record in reversed([*enumerate(_read_records(self._file.number))]):
+            if record.pid == pid and record.running_since:
+                crash = os.pread(self._crashes.number, _CRASH_BYTES, index * _CRASH_BYTES)
+                since, dump = self._late_stacks.get(pid, (0, ""))
+                if since != record.running_since:
+                    dump = _RUNNER_FRAME.split(crash.rstrip(b"\0").decode(errors="replace"))[0]
+                return record.calls - record.calls_before_chunk - 1, dump.rpartition("\n\n")[2]
+        return None, ""
 
     def read(self) -> dict[tuple[str, str, int], Reading]:
         """Return the readings by host, file and position."""
@@ -103,7 +133,7 @@ class Meter:
                 cpu_ns = clock_gettime_ns(clock) - record.earlier_cpu_ns
                 seconds = time.monotonic() - record.created_at
             killed = record.running_since > 0 and not process_alive(record.pid, record.start_ticks)
-            readings[host, self.address[1], index] = Reading(record, seconds, cpu_ns / 1e9, killed)
+            readings[host, self.address[2], index] = Reading(record, seconds, cpu_ns / 1e9, killed)
         return readings
 
 
@@ -164,21 +194,40 @@ def _register_stack_file() -> int:
 _stack_file = PerProcess(_register_stack_file)
 
 
+_crash_file: list[OwnedDescriptor] = []  # the one to which `faulthandler` writes
+
+
 @lru_cache(4 * POOLS_MAX)
-def _append_record(path: str, name: str, process: tuple[int, int]) -> memoryview:
+def _append_record(address: Address, process: tuple[int, int]) -> tuple[memoryview, Any]:
+    path, crashes_path, name = address
     file = _open_named(path, os.O_RDWR | os.O_APPEND, name)
-    own = *process, time.monotonic(), process_time_ns(), _stack_file.get()
+    crashes = _open_named(crashes_path, os.O_WRONLY, name.replace(_PREFIX, _CRASHES))
+    own = *process, time.monotonic(), process_time_ns(), _stack_file.get(), 0
     os.write(file.number, _RECORD.pack(0, 0, 0, 0, b"", b"", *own))
     end = os.lseek(file.number, 0, os.SEEK_CUR)
-    return memoryview(mmap.mmap(file.number, end))[end - _RECORD.size :]
+    os.lseek(crashes.number, (end // _RECORD.size - 1) * _CRASH_BYTES, os.SEEK_SET)
+    return memoryview(mmap.mmap(file.number, end))[end - _RECORD.size :], crashes
 
 
-def add_meter(address: tuple[str, str], function: Any) -> Any:
-    """Return a callable that measures the calls of `function`."""
+def open_record(address: Address) -> memoryview:
+    """Return this process's record, and have a crash write its stack to the same meter."""
     try:
-        memory = _append_record(*address, process_self())
+        record, crashes = _append_record(address, process_self())
     except OSError:
-        return function
+        return memoryview(bytearray(_RECORD.size))
+    # A program that has enabled `faulthandler` itself keeps its own file.
+    if _crash_file != [crashes] and (_crash_file or not faulthandler.is_enabled()):
+        faulthandler.enable(crashes.number, all_threads=False)
+        _crash_file[:] = [crashes]
+    return record
+
+
+def mark_chunk(record: memoryview) -> None:
+    """Record that the next call is the first of a chunk."""
+    record[-8:] = record[:8]
+
+
+def name_function(function: Any) -> str:
+    """Return the name of a callable for reports and errors."""
     named = function.func if type(function) is partial else function
-    name = getattr(named if isinstance(named, _NAMED) else type(named), "__qualname__", "")
-    return Metered(memory, function, name.encode(errors="replace"))
+    return str(getattr(named if isinstance(named, _NAMED) else type(named), "__qualname__", ""))

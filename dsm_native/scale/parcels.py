@@ -16,6 +16,7 @@ import atexit
 import contextlib
 import fcntl
 import os
+import pickle
 import weakref
 from functools import partial
 from posix import urandom
@@ -34,6 +35,7 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.scale.boards import Board
 from dsm_native.scale.engines import Engine
+from dsm_native.scale.messages import Stored
 from dsm_native.scale.sources import PIECE_BYTES, Pieces, Source
 from dsm_native.shipping.packing import Parts, cut_pieces, unpack
 from dsm_native.tasks import garbage
@@ -182,10 +184,18 @@ def retain_with_parcel(key: str, values: list[Any]) -> None:
 
 def load_private(key: str) -> Any:
     """Return a new copy of a parcel's value. Its arrays share each page until they change it."""
-    file = _require_copy(key)
-    view = map_file(file.number)
-    retain(key, garbage.Overdue(), partial(_is_held, file)).add(view.obj)
+    if (known := get_retained((load_private, key))) is None:
+        file = _require_copy(key)
+        known = retain((load_private, key), (file, garbage.Overdue()), partial(_is_held, file))
+    view = map_file(known[0].number)
+    known[1].add(view.obj)
     return unpack(view)
+
+
+def load_stored(stored: Stored) -> Any:
+    """Return a new copy of a value from a pool's `ValueStore`."""
+    buffers = [buffer for key in stored.parcels for buffer in load_private(key)]
+    return pickle.loads(stored.stream or buffers.pop(0), buffers=buffers)
 
 
 def _require_copy(key: str) -> OwnedDescriptor:

@@ -13,6 +13,7 @@ from itertools import chain, islice
 from typing import Any, NoReturn, Self, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native._native.weak_set import WeakSet
@@ -21,13 +22,14 @@ from dsm_native.exceptions import UsageError
 from dsm_native.mp.report import PoolReport
 from dsm_native.mp.streams import check_buffersize
 from dsm_native.pools.results import AsyncResult
-from dsm_native.scale.batch_sender import BatchSender
-from dsm_native.scale.batch_sizes import Capacity
-from dsm_native.scale.batches import LISTED, SINGLE, TIMED, Failure, Form
-from dsm_native.scale.diagnosis import Totals, collect_stacks
+from dsm_native.scale.batch_sender import BatchSender, Session
+from dsm_native.scale.batch_sizes import REFRESH_S, Capacity
+from dsm_native.scale.batches import CALL, LISTED, SINGLE, TIMED, Failure
+from dsm_native.scale.diagnosis import HOSTS_ANSWER_S, collect_stacks
 from dsm_native.scale.encoding import CHUNKS_PER_SLOT
 from dsm_native.scale.engines import engine_of
 from dsm_native.scale.executor import HostsExecutor
+from dsm_native.scale.host import describe_host
 from dsm_native.scale.repeats import is_mostly_repeated
 from dsm_native.scale.streams import Stream, StreamIterator
 from dsm_native.shipping.functions import has_state
@@ -48,7 +50,7 @@ class HostsPool:
 
     Args:
         client: A `dask.distributed.Client`, or the module `ray` after `ray.init()`. It is required.
-        initializer: Runs in each node before its first call.
+        initializer: Runs once in each node, before its first call.
         initargs: The arguments of `initializer`.
         cluster: The name of the cluster that runs the calls on each host.
         retries: How often a chunk restarts after its process or host is lost. It then raises
@@ -77,19 +79,24 @@ class HostsPool:
         nodes = 1 if nodes is None else check_count("nodes", nodes, 1, NODES_MAX)
         self._capacity = Capacity(engine, nodes)
         self._executor = HostsExecutor(
-            client,
-            cluster=cluster,
-            retries=retries,
-            task_timeout=task_timeout,
-            initializer=initializer,
-            initargs=tuple(initargs),
-            **options,
+            client, cluster=cluster, retries=retries, task_timeout=task_timeout, **options
         )
-        self._totals = self._executor._totals = Totals()
+        self._session = Session(self._executor, initializer, tuple(initargs))
+        self._process_count = 0, 0.0  # with the time at which it is due again
         self._is_timed, self._is_running = task_timeout is not None, True
         self._streams: WeakSet[Stream] = WeakSet()  # their threads keep the unfinished ones alive
         self._unfinished: dict[Future[Any], AsyncResult] = {}
         self._callbacks = ThreadPoolExecutor(1, "dsm callbacks")
+
+    @property
+    def _processes(self) -> int:
+        """The number of nodes on the present hosts, at least 1. Samplers size their maps by it."""
+        if time.monotonic() >= self._process_count[1]:
+            executor = self._executor
+            answers = executor._engine.ask_hosts(describe_host, executor._settings, HOSTS_ANSWER_S)
+            hosts = dict(one for one in answers.values() if not isinstance(one, BaseException))
+            self._process_count = sum(hosts.values()) or 1, time.monotonic() + REFRESH_S
+        return self._process_count[0]
 
     # ---- one call --------------------------------------------------------------------------------
 
@@ -113,14 +120,27 @@ class HostsPool:
         exception.
         """
         self._check_running()
+        call: Future[Any] = Future()
         try:
-            call = self._executor.submit(func, *args, **(kwds or {}))
+            sender = BatchSender(self._session, func, CALL)
+            batch = sender.send([sender.pack((tuple(args), dict(kwds or {})))])
         except UsageError:
             raise
         except Exception as error:  # as in `multiprocessing`, an unpicklable call fails its result
-            call = Future()
             call.set_exception(error)
+        else:
+            batch.add_done_callback(partial(self._schedule_decoding, call, [sender]))
         return self._track(call, callback, error_callback)
+
+    def _schedule_decoding(
+        self, call: Future[Any], senders: list[BatchSender], batch: Future[Any]
+    ) -> None:
+        """Unpickle the result in another thread, so that the engine's thread stays free."""
+        compute = partial(_decode_call, senders.pop(), batch)  # the future retains its callbacks
+        try:
+            self._executor._reader.submit(_resolve, call, compute)
+        except RuntimeError:  # the pool has ended, or the interpreter is exiting
+            _resolve(call, compute)
 
     def _track(
         self, call: Future[Any], callback: Callback, error_callback: Callback
@@ -254,11 +274,13 @@ class HostsPool:
         self._check_running()
         if (size := operator.index(size)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {size}")
-        form = Form(SINGLE if size == 1 else TIMED if self._is_timed else LISTED, is_star)
+        layout = SINGLE if size == 1 else TIMED if self._is_timed else LISTED
         if size > 1:
-            items = _cut_chunks(items, min(size, GROUP_MAX) if self._is_timed else size)
+            size = min(size, GROUP_MAX) if self._is_timed else size
+            items = _cut_chunks(items, size)
+        sender = BatchSender(self._session, func, layout, size, is_star)
         self._capacity.refresh()
-        stream = Stream(BatchSender(self._executor, func, form), self._capacity, **options)
+        stream = Stream(sender, self._capacity, **options)
         stream.start(items)
         self._streams.add(stream)
         return stream
@@ -271,7 +293,7 @@ class HostsPool:
         A worker is a node's process. Its `waiting` includes the time for pickling, so `starting`
         and `moving` are 0. `slowest` is one call. It also works after the pool has ended.
         """
-        return self._totals.build_report()
+        return self._session.totals.build_report()
 
     def stacks(self) -> str:
         """Return each worker's host, pid, function, seconds and Python stack as text.
@@ -307,6 +329,7 @@ class HostsPool:
         for result in self._unfinished.copy().values():
             result.wait()
         self._executor.shutdown()
+        self._session.close()
         self._callbacks.shutdown()
 
     def terminate(self) -> None:
@@ -321,6 +344,7 @@ class HostsPool:
             stream.join()
         self._executor.abandon()
         self._executor.shutdown()
+        self._session.close()
         self._callbacks.shutdown(wait=False)  # a callback may be the caller
 
     def __enter__(self) -> Self:
@@ -353,6 +377,13 @@ def _cut_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
     rest = iter(items)
     while chunk := list(islice(rest, size)):
         yield chunk
+
+
+def _decode_call(sender: BatchSender, batch: Future[Any]) -> Any:
+    (run,) = sender.decode(sender.receive(batch).outcomes)
+    if isinstance(run, Failure):
+        raise run.error
+    return run[0]
 
 
 def _collect(stream: Stream, is_chunked: bool) -> list[Any]:

@@ -36,7 +36,6 @@ from dsm_native.scale.batches import (
     Failure,
     Run,
     count_chunks,
-    decode_runs,
 )
 from dsm_native.scale.messages import NUMBERS, Reply
 
@@ -86,19 +85,21 @@ class Stream:
 
     def start(self, chunks: Iterable[Any]) -> None:
         """Start both threads."""
-        threading.Thread(target=self._feed, args=[chunks], name="dsm feeder", daemon=True).start()
+        threading.Thread(
+            target=self._feed, args=[chunks, self._sender], name="dsm feeder", daemon=True
+        ).start()
         threading.Thread(target=self._dispatch, name="dsm batches", daemon=True).start()
 
     # ---- the feeder ------------------------------------------------------------------------------
 
-    def _feed(self, chunks: Iterable[Any]) -> None:
+    def _feed(self, chunks: Iterable[Any], sender: BatchSender) -> None:
         def note_end() -> None:
             self._is_exhausted = True
 
         try:
             rest = chain(chunks, iter(note_end, None))
             while not self._is_exhausted and (count := self._await_demand()):
-                self._encode(islice(rest, count))
+                self._encode(islice(rest, count), sender)
         except BaseException as error:  # the input's exception is its last outcome
             self._fail_next(error)
             note_end()
@@ -133,9 +134,9 @@ class Stream:
         limit = UNREAD_BYTES_PER_SLOT * self._capacity.slots
         return self._is_bounded and not self._buffersize and self._unread_bytes >= limit
 
-    def _encode(self, chunks: Iterator[Any]) -> None:
+    def _encode(self, chunks: Iterator[Any], sender: BatchSender) -> None:
         """Encode each chunk before the next is taken, because the input may reuse its object."""
-        append, sender, size = self._fresh.append, self._sender, 0
+        append, size = self._fresh.append, 0
         dump: Any = sender.pack if sender.form.layout == TIMED else sender.pickler.dump
         for chunk in chunks:
             if type(chunk) in NUMBERS:
@@ -180,6 +181,7 @@ class Stream:
             while self._running:
                 self._running.popitem()[0].cancel()
         finally:
+            del self._sender  # with its parcels, although the program may retain the iterator
             self._is_over.set()
 
     def _step(self) -> bool:
@@ -200,7 +202,7 @@ class Stream:
         if start > self._first_failures.get(start // self._block, sys.maxsize):
             self._skip_block(start, entries)
         else:
-            future = self._sender.send(entries)
+            future = self._sender.send(entries, start)
             self._running[future] = batch
             future.add_done_callback(self._note_reply)
         return True
@@ -251,14 +253,14 @@ class Stream:
     def _receive(self, future: Future[Reply]) -> None:
         start, entries = self._running.pop(future)
         try:
-            reply = self._sender.receive(future)
+            reply = self._sender.receive(future, start, len(entries))
         except BaseException as error:  # Dask's cancellation is no `Exception`
             with self._changed:
                 self._batch_count -= 1
                 self._finish(start, [Failure(error, len(entries))])
             return
-        outcomes, offset = iter(reply.outcomes), 0
-        decoded = [decode_runs(list(islice(outcomes, n))) if ran else [] for n, ran in reply.spans]
+        outcomes, offset, decode = iter(reply.outcomes), 0, self._sender.decode
+        decoded = [decode(list(islice(outcomes, n))) if ran else [] for n, ran in reply.spans]
         with self._changed:
             self._batch_count -= 1
             self._sizes.adapt(reply)

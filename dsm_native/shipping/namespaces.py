@@ -12,10 +12,11 @@ Workers that have run the script's top level use script_globals.py instead.
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from types import CodeType, FunctionType
 from typing import Any
@@ -167,6 +168,15 @@ class Namespaces:
         # A batch restores the state once for all of its items (batch_run.pxi).
         call.dsm_run_batch = restoring(lambda batch: batch.call_each(function, None))
         return call
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Run tasks in the block. The objects that they load do not change these classes."""
+        try:
+            _state.running = self
+            yield
+        finally:
+            _state.running = None
 
     def _call_afresh(
         self, unused: list[Afresh], load_args: Any, /, *args: Any, **kwargs: Any

@@ -285,6 +285,11 @@ def _dispatching(registry: dict[type, Any]) -> Any:
 _DISPATCH = _dispatching({object: _dispatching}).__code__
 
 
+def is_dispatcher(value: Any) -> bool:
+    """Return whether the value is a function of `functools.singledispatch`."""
+    return type(value) is FunctionType and value.__code__ is _DISPATCH
+
+
 def _reduce_code(code: CodeType) -> Any:
     """Reduce code with its file name, which tracebacks need and newer cloudpickle omits."""
     make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
@@ -348,7 +353,7 @@ class _Pickler(_DefinitionPickler):
         is_method = type(value) in (MethodType, BuiltinMethodType)
         if is_method and (by_name := libraries.reduce_random_function(value)):
             return by_name
-        if type(value) is FunctionType and value.__code__ is _DISPATCH and not is_importable(value):
+        if is_dispatcher(value) and not is_importable(value):
             return _dispatching, (dict(vars(value)["registry"]),)
         arrays = getattr(sys.modules.get("numpy"), "ndarray", ())
         if isinstance(value, arrays) and (reducer := reducers().get(type(value))):
@@ -368,7 +373,7 @@ class _Pickler(_DefinitionPickler):
                 return reduced
             if self.by_value is not None:
                 self.by_value.append(value)
-            return _known_by_name(value, reduced, self.tables)
+            return known_by_name(value, reduced, self.tables)
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
@@ -381,7 +386,8 @@ class _Pickler(_DefinitionPickler):
 # A node also binds definitions of `__main__` to their names (definitions.py).
 
 
-def _known_by_name(value: Any, reduction: Any, tables: Any) -> Any:
+def known_by_name(value: Any, reduction: Any, tables: Any) -> Any:
+    """Complete cloudpickle's reduction of a class or function by value."""
     make, arguments, state, _, _, set_up = reduction
     if isinstance(value, type):
         _is_original.setdefault(value, True)

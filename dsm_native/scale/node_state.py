@@ -1,0 +1,325 @@
+"""The state of a `HostsPool` on one node: the script's globals and classes, and its functions.
+
+A node is one worker of the pool, whichever worker of the engine brings the calls. It replaces a
+value only when a manifest (script_state.py) names another version, so the changes of calls persist.
+The globals and classes that the initializer uses or sets are never replaced.
+
+The state lives as long as the pool's lease in the host's cluster. Each worker that has served the
+pool renews the lease, and deletes it when the pool has ended. Only the node's main thread runs a
+pool's calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import pickle
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from posix import urandom
+from typing import Any, NamedTuple
+
+from dsm_native import attached
+from dsm_native._base.per_process import declare_lock
+from dsm_native._base.retention import get_retained, retain
+from dsm_native._native import open_items
+from dsm_native._native import steady_time as time
+from dsm_native.exceptions import KeyNotFoundError
+from dsm_native.regions.hidden import cached_region, versioned
+from dsm_native.scale.boards import Board
+from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
+from dsm_native.scale.parcels import load_stored
+from dsm_native.shipping import definitions, namespaces
+from dsm_native.shipping.namespaces import ORIGIN, SENT, Globals, Namespaces
+from dsm_native.shipping.pickling import number_of
+from dsm_native.shipping.script import MainModule
+from dsm_native.tasks.outcomes import failure
+
+Key = tuple[int | bytes, str]  # the origin of a namespace or the token of a class, and a name
+CLASS = ""  # the name of the key whose value is the class itself
+NAMESAKES_MAX = 8  # classes of one name whose state is retained
+FUNCTIONS_MAX = 64  # whose closures are retained
+LEASE_S = 60.0  # an engine may stop all its workers between two batches
+UNLOADED = "_dsm_delivery"  # an exception's attribute: the delivery that could not be unpickled
+_LEASES = "\0pool leases"
+
+
+class Manifest(NamedTuple):
+    """The globals and class attributes of a submission.
+
+    Attributes:
+        places: The number of the delivery, the index in it, the key and its version.
+        deliveries: The pickle of each delivery, and the numbers of its parents.
+        modules: The special globals of each namespace.
+    """
+
+    places: list[tuple[int, int, Key, int]]
+    deliveries: dict[int, tuple[Stored, list[int]]]
+    modules: dict[int, Globals]
+
+
+# ---- in the submitter and on a node --------------------------------------------------------------
+
+_classes = weakref.WeakValueDictionary[bytes, type]()
+_tokens = weakref.WeakKeyDictionary[type, bytes]()
+
+
+def name_class(kind: type) -> bytes:
+    """Return the token by which pickles refer to a class of this process."""
+    token = _tokens.get(kind) or _tokens.setdefault(kind, urandom(12))
+    _classes[token] = kind
+    return token
+
+
+def find_class(token: bytes) -> type:
+    """Return the class of a token."""
+    return _classes[token]
+
+
+def register_class(token: bytes, kind: type) -> type:
+    """Record the token of a class that is being delivered."""
+    _classes[token], _tokens[kind] = kind, token
+    return kind
+
+
+# ---- in a worker ---------------------------------------------------------------------------------
+
+
+def hold_lease(cluster: attached.ClusterLike, board: Board, pool: str) -> None:
+    """Have the nodes retain the pool's state for as long as the board has its key."""
+    leases = cached_region(cluster._handle, _LEASES)
+
+    def renew() -> bool:
+        try:
+            is_alive = board.has(pool)
+        except Exception:  # the scheduler may return, or other workers may still reach it
+            return _is_leased(cluster, pool)
+        if is_alive:
+            leases.put(pool, time.monotonic() + LEASE_S)
+        else:
+            with contextlib.suppress(KeyNotFoundError):
+                leases.delete(pool)
+        return is_alive
+
+    if not get_retained(key := (_LEASES, pool, cluster._handle)) or pool not in leases:
+        for expired in [other for other in leases if not _is_leased(cluster, other)]:
+            with contextlib.suppress(KeyNotFoundError):
+                leases.delete(expired)
+        leases.put(pool, time.monotonic() + LEASE_S)
+        retain(key, True, renew)
+
+
+def _is_leased(cluster: attached.ClusterLike, pool: str) -> bool:
+    end, _ = versioned(cached_region(cluster._handle, _LEASES), pool, 0.0)
+    return bool(end > time.monotonic())
+
+
+# ---- on a node -----------------------------------------------------------------------------------
+
+
+class _Loaded:
+    """The values of a delivery."""
+
+    def __init__(self, values: list[Any], parents: list[_Loaded]) -> None:
+        self.values, self.parents = values, parents
+
+
+class PoolState(Namespaces):
+    """One pool's namespaces. They never count as initialized, so all functions share them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.initialized = self.is_set_up = False
+        self._has_initializer = self._is_delivering = False
+        self._held: dict[Key, tuple[int, _Loaded]] = {}  # the version, and the values with it
+        self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
+        self._manifest, self._pickled_manifest = Manifest([], {}, {}), b""
+        self._definitions: list[Any] = []  # of the manifest, which `__main__` must have
+        self._owned: set[Key] = set()
+        self._owned_classes: set[type] = set()
+        self._functions: dict[Any, Any] = {}  # the most recently used one is last
+
+    def set_up(self, manifest: bytes, initializer: Stored) -> None:
+        """Run the initializer. After a failure, the next batch runs it again."""
+        self._has_initializer = True
+        try:
+            self.apply(manifest)
+            function, arguments = self.load(load_stored, initializer)
+            with self.running():
+                function(*arguments)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            from dsm_native.exceptions import InitializerError  # it imports concurrent.futures
+
+            raise InitializerError(
+                f"the initializer failed in worker {os.getpid()} on host "
+                f"{os.uname().nodename!r}:\n{failure(error)[1]}"
+            ) from None
+        open_items.settle(False, False)  # its items belong to the worker, and not to the first call
+        self._owned = {(at, name) for at, names in self.shared.items() for name in [*names]}
+        self._owned_classes, self.is_set_up = set(self.own_classes), True
+
+    def apply(self, pickled_manifest: bytes) -> None:
+        """Give the globals and classes the versions of a manifest."""
+        for attributes in self.own_classes.values():  # other pools may use the same classes
+            attributes.restore()
+        if pickled_manifest != self._pickled_manifest:
+            self._pickled_manifest, self._definitions = b"", []
+            self._manifest = manifest = pickle.loads(pickled_manifest)
+            for origin, special in manifest.modules.items():
+                namespace = self.shared.setdefault(origin, {**special, ORIGIN: origin, SENT: {}})
+                if not self._has_initializer:  # so a nested task gets the present values
+                    namespace[SENT] = namespace
+            # The classes come first, because the keys of their attributes need them.
+            loaded = [self._load(n) for n, _, key, _ in manifest.places if key[1] == CLASS]
+            for number, index, key, version in manifest.places:
+                if key not in self._owned and self._held.get(key, (0,))[0] != version:
+                    self._bind(key, (delivery := self._load(number)).values[index])
+                    self._held[key] = version, delivery
+                    loaded.append(delivery)
+                self._note_definition(key)
+            self._forget_namesakes()
+            self._pickled_manifest = pickled_manifest
+        for definition in self._definitions:  # each worker of the engine has its own `__main__`
+            definitions.arrive(definition.__qualname__, definition, number_of(definition))
+
+    def _load(self, number: int) -> _Loaded:
+        if (loaded := self._loaded.get(number)) is None:
+            stored, numbers = self._manifest.deliveries[number]
+            parents = [self._load(parent) for parent in sorted(numbers)]
+            try:
+                self._is_delivering = True
+                loaded = self._loaded[number] = _Loaded(self.load(load_stored, stored), parents)
+            except Exception as error:
+                vars(error)[UNLOADED] = number
+                raise
+            finally:
+                self._is_delivering = False
+        return loaded
+
+    def _bind(self, key: Key, value: Any) -> None:
+        owner, name = key
+        if isinstance(owner, int):
+            self.shared[owner][name] = self.shared[owner][SENT][name] = value
+        elif name != CLASS and (kind := find_class(owner)) not in self._owned_classes:
+            if vars(kind).get(name, self) is not value:
+                setattr(kind, name, value)
+            if kind in self.own_classes:
+                self.own_classes[kind].values[name] = value
+
+    def _note_definition(self, key: Key) -> None:
+        owner, name = key
+        value = self.shared[owner].get(name) if isinstance(owner, int) else _classes.get(owner)
+        if (isinstance(owner, int) or name == CLASS) and number_of(value):
+            self._definitions.append(value)
+
+    def _forget_namesakes(self) -> None:
+        """Drop old classes of the same name, because a function may define one in each call."""
+        used, counts = {key[0] for _, _, key, _ in self._manifest.places}, dict[str, int]()
+        for kind in reversed([*self.own_classes]):
+            count = counts[kind.__qualname__] = counts.get(kind.__qualname__, 0) + 1
+            token = _tokens.get(kind)
+            if count > NAMESAKES_MAX and token not in used and kind not in self._owned_classes:
+                del self.own_classes[kind]
+                self._held = {key: one for key, one in self._held.items() if key[0] != token}
+
+    def load(self, decode: Callable[..., Any], *encoded: Any) -> Any:
+        """Decode a value whose functions use these namespaces. `decode` may call this again."""
+        if namespaces.find_active()[0] is self:
+            return decode(*encoded)
+        return super().load(decode, *encoded)
+
+    def update(self, namespace: Globals, values: Globals) -> None:
+        """Bind the globals that arrive within a function, unless a manifest provides them."""
+        for name, value in values.items():
+            key = namespace[ORIGIN], name
+            is_bound = self._is_delivering or key in self._held or key in self._owned
+            if not is_bound or name not in namespace:
+                namespace[name] = namespace[SENT][name] = value
+
+    def get_function(self, stored: Stored) -> Any:
+        """Return the one copy of a function that has no state other than its closure."""
+        versions = [place[3] for place in self._manifest.places]
+        known = self._functions.pop(stored, None)
+        if known is None or known[0] != versions:
+            known = versions, self.load(load_stored, stored)
+        if _is_large(stored):  # only the latest large one stays
+            self._functions = {
+                key: one for key, one in self._functions.items() if not _is_large(key)
+            }
+        self._functions[stored] = known
+        if len(self._functions) > FUNCTIONS_MAX:
+            del self._functions[next(iter(self._functions))]
+        return known[1]
+
+    def reduce_result(self, value: Any, _by_value: Any) -> Any:
+        """As a pickler extension, refer to the classes that the submitter has sent."""
+        if isinstance(value, type) and value in self.own_classes and value in _tokens:
+            return find_class, (_tokens[value],)
+        return None
+
+    def clear(self) -> None:
+        """Free the globals, although a cache may still refer to one of the script's classes."""
+        for namespace in self.shared.values():
+            namespace.clear()
+        vars(self).clear()
+
+
+def _is_large(stored: Stored) -> bool:
+    return bool(stored.parcels) or len(stored.stream or b"") >= PARCEL_BYTES_MIN
+
+
+def _get_loading() -> PoolState:
+    state = namespaces.find_active()[0]
+    assert isinstance(state, PoolState)
+    return state
+
+
+def find_delivered(number: int, index: int) -> Any:
+    """Return a value of an earlier delivery."""
+    return _get_loading()._loaded[number].values[index]
+
+
+def find_received(key: Key) -> Any:
+    """Return the value that the script has sent for a key, even if a call has rebound the name."""
+    state = _get_loading()
+    number, index, _, _ = next(one for one in state._manifest.places if one[2] == key)
+    return state._load(number).values[index]
+
+
+_states: dict[str, PoolState] = {}
+_in_use: list[str] = []
+_changing = declare_lock()
+
+
+@contextlib.contextmanager
+def use_state(pool: str) -> Iterator[PoolState]:
+    """Provide the state of a pool for one run of calls."""
+    try:
+        with _changing.get():
+            _in_use.append(pool)
+            if (state := _states.get(pool)) is None:
+                state = PoolState()
+                retain(
+                    (PoolState, id(state)), state, partial(_check_lease, attached.current(), pool)
+                )
+                _states[pool] = state
+        yield state
+    finally:
+        _in_use.clear()
+
+
+def _check_lease(cluster: attached.ClusterLike, pool: str) -> bool:
+    with _changing.get():
+        if pool in _in_use or _is_leased(cluster, pool):
+            return True
+        state = _states.pop(pool)
+    state.clear()
+    if isinstance(main := sys.modules["__main__"], MainModule):
+        main.forget()
+    gc.collect()
+    return False

@@ -1,0 +1,208 @@
+"""A node is one worker of a `HostsPool`: its state persists, and unchanged data is sent once."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+import traceback
+from functools import partial
+
+import numpy as np
+import pytest
+from dask_hosts import shared_host
+from processes import eventually
+
+import dsm_native as dsm
+from dsm_native.scale import HostsPool
+
+SCRIPT = """
+import abc, dataclasses, enum, functools, os, weakref
+import numpy as np
+
+DATA, TABLE = np.ones(200_000), {number: [number] for number in range(20_000)}
+STEP, model, MISSING, PLUGINS = 0, None, object(), {}
+
+def predict(_=None):
+    global model
+    model = model or os.urandom(8)
+    return model, len(DATA) + len(TABLE), STEP
+
+def read_model(_=None):
+    return model
+
+def load(path):
+    global model
+    with open(path, "a") as file:
+        print(os.getpid(), file=file)
+    model = Model()
+    weakref.finalize(model, os.unlink, path)
+
+@functools.cache
+def get_token():
+    return os.urandom(8)
+
+class Model(abc.ABC):
+    calls, rate = 0, 1
+
+    def __init_subclass__(cls):
+        PLUGINS[cls.__name__] = cls
+
+    def __call__(self, _=None):
+        Model.calls += 1
+        return Model.calls * Model.rate, len(DATA)
+
+class Linear(Model):
+    def describe(self):
+        return PLUGINS["Linear"] is type(self)
+
+class Color(enum.Enum):
+    RED = 1
+
+@dataclasses.dataclass
+class Piece:
+    color: Color = Color.RED
+
+    def __setstate__(self, state):
+        vars(self).update(state, size=int(np.sum(DATA)))
+
+KING = Piece()
+BOARD = [KING, MISSING]
+
+def count_cells(_=None):
+    return len(BOARD)
+
+def find_king(default=MISSING):
+    return BOARD[0] is KING, default is MISSING is BOARD[1], KING.size
+"""
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with shared_host() as started:
+        yield started
+
+
+@pytest.fixture
+def create_pool(hosts):
+    return partial(HostsPool, hosts.client, cluster=hosts.names[0], nodes=1, linger=0)
+
+
+@pytest.fixture
+def pool(create_pool):
+    with create_pool() as opened:
+        yield opened
+
+
+@pytest.fixture
+def script():
+    module = type(sys)("__main__")
+    exec(SCRIPT, vars(module))
+    return module
+
+
+def test_global_that_a_call_sets_persists_until_the_script_changes_it(pool, script):
+    token = pool.apply(script.predict)[0]
+    for script.STEP in range(3):
+        expected = token, 220_000, script.STEP
+        assert {pool.apply(script.predict), *pool.map(script.predict, range(9))} == {expected}
+        assert list(pool.imap(script.read_model, range(4), 2)) == [token] * 4
+    script.model = "new"
+    assert pool.apply(script.read_model) == "new"
+    assert len({pool.apply(script.get_token) for _ in range(3)}) == 1
+
+
+def test_queued_calls_see_the_globals_of_their_submission(pool, script):
+    results = [pool.apply_async(script.predict) for script.STEP in range(8)]
+    assert [result.get()[2] for result in results] == list(range(8))
+
+
+def test_pools_have_separate_globals_and_class_attributes(pool, create_pool, script):
+    with create_pool() as other:
+        assert pool.apply(script.predict) != other.apply(script.predict)
+        assert [one.apply(script.Model())[0] for one in (pool, other) * 2] == [1, 1, 2, 2]
+    script.Model.rate = 10
+    assert pool.apply(script.Model())[0] == 30
+
+
+def test_objects_keep_their_identity_across_calls(pool, script):
+    assert pool.apply(script.count_cells) == 2
+    for _ in range(2):
+        assert pool.apply(script.find_king) == (True, True, 200_000)
+        script.BOARD.append(None)
+    assert pool.apply(eval("lambda it=MISSING: it is MISSING", vars(script)))
+    for _ in range(2):
+        assert pool.map(script.Linear.describe, [script.Linear()] * 2) == [True] * 2
+    assert pool.map(lambda it: it, [script.Piece()]) == [script.Piece()]
+
+
+def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, script, tmp_path):
+    with create_pool(script.load, [log := tmp_path / "log"]) as pool:
+        for result in [pool.apply_async(script.read_model) for _ in range(12)]:
+            assert type(result.get()) is script.Model
+        unread = pool.imap(script.read_model, range(50))
+        assert len(log.read_text().split()) == 1
+    eventually(lambda: not log.exists(), "the node frees the model")
+    del unread
+
+
+def test_unchanged_data_is_sent_once(pool, script):
+    weights, argument = np.zeros(200_000), np.arange(200_000)
+    for script.STEP in range(5):
+        pool.apply(script.predict)
+        assert pool.map(partial(np.take, weights, mode="clip"), [script.STEP]) == [0]
+        assert pool.apply(np.take, [argument, script.STEP]) == script.STEP
+        pool.map(lambda it: it, [script.Model()])
+    report = pool.report()
+    assert report.bytes_sent < 4.5 * weights.nbytes  # an argument is stored at its second use
+    assert report.bytes_received < 100_000
+    weights[0] = script.DATA[0] = 7
+    assert pool.map(partial(np.take, weights), [0]) == [7]
+    assert pool.apply(eval("lambda: DATA[0]", vars(script))) == 7
+
+
+def test_classes_that_a_loop_defines_are_not_retained(pool):
+    def create_task(number):
+        return type("Task", (), {"number": number, "__call__": lambda self: self.number})()
+
+    first = create_task(-1)
+    for _ in range(2):
+        assert pool.apply(first) == -1
+        assert [pool.apply(create_task(number)) for number in range(12)] == list(range(12))
+    assert len({token for token, _ in pool._session.open()[1].entries}) <= 9
+
+
+def test_global_that_a_host_cannot_unpickle_fails_only_its_calls(pool, script):
+    exec("class Bad:\n def __reduce__(self): return int, ('x',)\nBAD = Bad()", vars(script))
+    with pytest.raises(ValueError, match="'x'"):
+        pool.apply(eval("lambda: (predict(), BAD)", vars(script)))
+    assert pool.apply(script.predict)[1] == 220_000
+
+
+def test_errors_name_the_host_the_function_and_the_item(create_pool):
+    def work(item):
+        if item == "crash":
+            signal.raise_signal(signal.SIGSEGV)
+        return time.sleep(1000) if item == "hang" else 1 / item
+
+    host = f"on host {os.uname().nodename!r}"
+    with create_pool(retries=0) as pool:
+        with pytest.raises(ZeroDivisionError) as raised:
+            pool.map(work, [1, 0])
+        cause = "".join(traceback.format_exception(raised.value.__cause__))
+        assert (host in cause, cause.count("File "), "in work" in cause) == (True, 1, True)
+        text = rf"(?s){host}.*SIGSEGV.* running \S*work on item 7\n.*raise_signal"
+        with pytest.raises(dsm.WorkerLostError, match=text):
+            pool.map(work, [1] * 7 + ["crash", 1], 3)
+    timeout = pytest.raises(dsm.TaskTimeoutError, match=rf"(?s){host}.*work on item 3\n.*sleep")
+    with create_pool(retries=0, task_timeout=2) as pool, timeout:
+        pool.map(work, [1, 1, 1, "hang"], 2)
+    with create_pool(int, ["x"]) as pool, pytest.raises(dsm.InitializerError, match=host):
+        pool.map(abs, range(3))
+
+
+def test_pool_counts_the_nodes_of_a_host_once(pool, hosts):
+    assert pool.apply(abs, [-1]) == pool._processes == 1
+    with HostsPool(hosts.client, cluster=hosts.names[0]) as other:
+        assert other._processes == 1
