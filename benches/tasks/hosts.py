@@ -84,20 +84,20 @@ def time_cpu(work: Callable[[], object]) -> tuple[int, object]:
 
 
 @contextlib.contextmanager
-def start_dask() -> Iterator[tuple]:
+def start_dask(hosts: int = 2, threads: int = 1) -> Iterator[tuple]:
     """Yield the client, its call that shares a value, and its wrapper that maps a function."""
     from distributed import Client, Nanny, Scheduler, SpecCluster
 
     local = {"dashboard_address": "127.0.0.1:0", "host": "127.0.0.1"}
     with tempfile.TemporaryDirectory() as folder:
-        options = {**local, "nthreads": 1, "local_directory": folder, "silence_logs": 50}
+        options = {**local, "nthreads": threads, "local_directory": folder, "silence_logs": 50}
         workers = {
             name: {"cls": Nanny, "options": {**options, "name": name, "env": variables_of(name)}}
-            for name in HOSTS
+            for name in HOSTS[:hosts]
         }
         scheduler = {"cls": Scheduler, "options": {**local, "dashboard": False}}
         with SpecCluster(workers, scheduler, silence_logs=50) as cluster, Client(cluster) as client:
-            client.wait_for_workers(len(HOSTS))
+            client.wait_for_workers(hosts)
 
             def wrap(function):
                 return lambda *lists: client.gather(client.map(function, *lists, pure=False))

@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import pickle
 import threading
+from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any, cast
 
+from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native.exceptions import WorkerLostError
@@ -135,7 +137,9 @@ class BatchSender:
             size = len(parts[0]) + sum(one.unreported_bytes for one in needs.parcels.values())
         return Packed(join_parts(parts), len(items), size + needs.call_bytes, needs)
 
-    def send(self, entries: list[Any], start: int = -1) -> Future[Reply]:
+    def send(
+        self, entries: list[Any], start: int = -1, workers: Sequence[str] = ()
+    ) -> Future[Reply]:
         """Start a batch with its first chunk's number. The future reports a failure to submit."""
         classes = self.pickler.definitions  # the manifest is read later, so it covers them
         manifest, needs = self._snapshot.manifest
@@ -155,7 +159,7 @@ class BatchSender:
             self._session.totals.add_batch(len(data) + len(task), needs.parcels.values())
             first = start * self.form.chunksize
             calls = Calls(data if parcel is None else parcel.source, needs, 0, self.form, first)
-            batch = self._session.executor._start_chunk(None, Code(task), needs, calls)
+            batch = self._session.executor._start_chunk(workers, Code(task), needs, calls)
             retained = [parcel, self._key]
             batch.add_done_callback(lambda _: retained.clear())
             return batch
@@ -173,6 +177,14 @@ class BatchSender:
             call = describe_call(self.form.name, start * size, count * size)
             raise WorkerLostError(f"{error}; it had the batch of {call}") from error.__cause__
         self._session.totals.add_reply(reply)
+        if reply.other_job is not None:
+            warn(
+                "a worker of this pool runs in batch job %r, but the nodes of its host were "
+                "started in job %r, so its calls get their variables, directory, CPUs and limits "
+                "from there; give each job its own cluster, as with "
+                "`export DSM_HOST=hosts-$SLURM_JOB_ID` in the job's script",
+                *reply.other_job, once="pool in other job",
+            )  # fmt: skip
         return reply
 
     def decode(self, outcomes: list[Any]) -> list[Run]:

@@ -34,7 +34,7 @@ from dsm_native.shipping.pickling import pickled
 from dsm_native.tasks.item_types import check_for
 from dsm_native.tasks.outcomes import failure
 
-BATCH_S, BATCH_BYTES = 0.2, 1 << 21  # the aims for the duration, and for arguments and results
+BATCH_S, BATCH_BYTES = 0.4, 1 << 21  # the aims for the duration, and for arguments and results
 # The contents of an entry: one item, a list of items, a list whose calls each have a timeout, or
 # the arguments and keywords of a single call.
 SINGLE, LISTED, TIMED, CALL = range(4)

@@ -11,7 +11,7 @@ import contextlib
 import threading
 import uuid
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from functools import cache, cached_property, lru_cache, partial
 from typing import Any, Protocol
@@ -25,6 +25,8 @@ from dsm_native.scale.boards import (
     call_scheduler,
     install_board,
 )
+from dsm_native.scale.dask_attempts import install_attempts, run_attempt
+from dsm_native.scale.dask_backlog import Backlog
 from dsm_native.scale.sources import DaskSource, Pieces, RaySource
 
 COUNTS_MAX = 100_000  # above this, Dask's scheduler drops the counts of finished calls
@@ -40,6 +42,7 @@ class Engine(Protocol):
 
     client: Any
     open_board: OpenBoard  # for a worker
+    has_central_scheduler: bool  # which handles every call
 
     @property
     def board(self) -> Board:
@@ -47,6 +50,17 @@ class Engine(Protocol):
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
         """Call run(*arguments) on a worker. `host` is a preferred value of `hosts()`, or None."""
+
+    def submit_batch(
+        self, workers: Sequence[str], retries: int, run: Run, /, *arguments: Any
+    ) -> futures.Future[Any]:
+        """Like `submit`, for a pool. Cancelling interrupts the call. It prefers `workers`."""
+
+    def count_slots(self) -> dict[str, int]:
+        """Return the slots of each of Dask's workers or Ray's hosts."""
+
+    def create_backlog(self) -> Backlog | None:
+        """Return the means to report unsubmitted work to the engine, if it needs that to grow."""
 
     def withdraw(self, call: futures.Future[Any]) -> bool:
         """Return True if the call will never start. `cancel` also succeeds for a running call."""
@@ -130,6 +144,8 @@ def _cancel_unfinished(unfinished: list[Any], _future: futures.Future[Any]) -> N
 class DaskEngine:
     """Runs calls through a `distributed.Client`."""
 
+    has_central_scheduler = True
+
     def __init__(self, client: Any) -> None:
         self.client = client
         self._names = weakref.WeakKeyDictionary[futures.Future[Any], str]()
@@ -145,12 +161,32 @@ class DaskEngine:
         self.client.run_on_scheduler(_install_start_counter)
         return self.client
 
+    @cached_property
+    def _batch_client(self) -> Any:
+        self.client.run_on_scheduler(install_attempts)
+        return self.client
+
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
-        placement = {} if host is None else {"workers": [host], "allow_other_workers": True}
+        workers = [] if host is None else [host]
+        return self._submit(self._counting_client, workers, _run_counted, retries, run, *arguments)
+
+    def submit_batch(
+        self, workers: Sequence[str], retries: int, run: Run, *arguments: Any
+    ) -> futures.Future[Any]:
+        return self._submit(self._batch_client, [*workers], run_attempt, retries, run, *arguments)
+
+    def count_slots(self) -> dict[str, int]:
+        return dict(self.client.nthreads())
+
+    def create_backlog(self) -> Backlog:
+        return Backlog(self.client)
+
+    def _submit(
+        self, client: Any, workers: list[str], guard: Run, *arguments: Any
+    ) -> futures.Future[Any]:
+        placement = {"workers": workers, "allow_other_workers": True} if workers else {}
         name, future = f"dsm-{uuid.uuid4().hex}", futures.Future[Any]()
-        call = self._counting_client.submit(
-            _run_counted, name, retries, run, *arguments, key=name, pure=False, **placement
-        )
+        call = client.submit(guard, name, *arguments, key=name, pure=False, **placement)
         self._names[future], unfinished = name, [call]
         future.add_done_callback(partial(_cancel_unfinished, unfinished))
         self.client.loop.add_callback(_relay, call, future, unfinished)
@@ -184,7 +220,7 @@ class DaskEngine:
         return dict(zip(hosts, self.client.sync(ask_all), strict=True))
 
     def slots(self) -> int:
-        return sum(self.client.nthreads().values())
+        return sum(self.count_slots().values())
 
     def is_loss(self, error: BaseException) -> bool:
         return type(error).__name__ == "KilledWorker"
@@ -211,6 +247,8 @@ class RayEngine:
     without limit when it kills the worker for lack of memory.
     """
 
+    has_central_scheduler = False
+
     def __init__(self, ray: Any) -> None:
         self.client, self.board = ray, RayBoard()
         self.open_board: OpenBoard = RayBoard
@@ -220,6 +258,17 @@ class RayEngine:
         future: futures.Future[Any] = futures.Future()
         self._start(future, partial(remote.remote, *arguments), retries)
         return future
+
+    def submit_batch(
+        self, _workers: Sequence[str], retries: int, run: Run, *arguments: Any
+    ) -> futures.Future[Any]:
+        return self.submit(None, retries, run, *arguments)
+
+    def count_slots(self) -> dict[str, int]:
+        return {node["NodeID"]: int(node["Resources"]["CPU"]) for node in self._list_nodes()}
+
+    def create_backlog(self) -> None:
+        return None  # the batches that wait for a slot make Ray's autoscaler add hosts
 
     def _start(self, future: futures.Future[Any], submit: Callable[[], Any], retries: int) -> None:
         def finish(attempt: futures.Future[Any]) -> None:

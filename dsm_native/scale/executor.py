@@ -192,7 +192,8 @@ class HostsExecutor(futures.Executor):
             self._inbox, chunk.inbox = weakref.ref(inbox), inbox.key
         chunk.first = calls.first
         sources = [parcel.source for parcel in needs.parcels.values()]
-        future = self._engine.submit(host, self._retries, run, chunk, *sources)
+        submit = self._engine.submit if calls.form is None else self._engine.submit_batch
+        future = submit(host, self._retries, run, chunk, *sources)
         with self._lock:
             self._running[future] = needs, inbox
         future.add_done_callback(self._on_chunk_done)

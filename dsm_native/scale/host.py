@@ -11,10 +11,13 @@ import contextlib
 import os
 import pickle
 from collections.abc import Callable, Hashable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
+import psutil
+
 from dsm_native._base.cgroups import processors
+from dsm_native._base.jobs import find_job
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._base.stale_segments import FOLDER, detached
@@ -28,6 +31,7 @@ from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.namesakes import NAMES_MAX
 from dsm_native.exceptions import DSMError, UsageError
 from dsm_native.scale.batches import run_entries
+from dsm_native.scale.boards import Board
 from dsm_native.scale.code_changes import follow_code_changes
 from dsm_native.scale.host_batches import run_batch
 from dsm_native.scale.local_handles import post_foreign, select_foreign
@@ -43,7 +47,7 @@ from dsm_native.scale.messages import (
     encode_failure,
     run_call,
 )
-from dsm_native.scale.meters import Address, get_meter
+from dsm_native.scale.meters import Address, Meter, get_meter
 from dsm_native.scale.node_state import hold_lease
 from dsm_native.scale.parcels import HostCopy, hold_parcel, load_private
 from dsm_native.scale.sources import Source
@@ -53,7 +57,7 @@ from dsm_native.tasks.executor import submitter_of
 from dsm_native.tasks.maps import Chunked, each_of, submit_all, submit_group
 from dsm_native.tasks.submitter import Submitter
 
-HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, to simulate hosts on one machine
+HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, as for several jobs on one machine
 LINGER_S = 60  # an engine may stop all its workers between two chunks
 INITIALIZED_MAX = 4  # executors per worker whose initializers' globals the nodes retain
 FUNCTIONS_MAX = 64  # per executor
@@ -86,7 +90,13 @@ def open_host_cluster(name: str, options: dict[str, Any]) -> Cluster:
     defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}
     try:
         cluster: Cluster = open_cluster(name, **defaults | options)
-    except UsageError:  # the cluster has an owner, and so no linger time
+    except UsageError as error:  # without options, the cluster has an owner and so no linger time
+        if options and "it was created with" in str(error):
+            raise UsageError(
+                f"on host {os.uname().nodename!r}, {str(error).partition(';')[0]}; the engine's "
+                "workers keep the cluster of an earlier pool running, so omit the setting, pass "
+                f'another name as cluster="{name}2", or run `dsm stop {name}` on each host'
+            ) from None
         if options:
             raise
         cluster = open_cluster(name)
@@ -113,7 +123,7 @@ class _Runner:
 
     def __init__(self, settings: bytes, initializer: Code | None) -> None:
         name, options, retries, task_timeout = pickle.loads(settings)
-        self.cluster = open_host_cluster(name, options)
+        self.cluster, self.host = open_host_cluster(name, options), identify_host(name)
         executor = self.cluster.executor(
             retries=retries,
             task_timeout=task_timeout,
@@ -185,12 +195,9 @@ def run(chunk: Chunk, *sources: Source) -> Reply:
     hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)
     copies = list(map(hold, chunk.parcels, sources))
     try:
-        if meter is None:
-            reply = _run_calls(runner, chunk)
-        else:
-            hold_lease(runner.cluster, board, chunk.form.pool)
-            function = runner.prepare(chunk.function, False, meter.address)
-            reply = run_batch(runner.submitter, function, chunk, meter)
+        reply = (
+            _run_calls(runner, chunk) if meter is None else _run_batch(runner, chunk, board, meter)
+        )
     finally:
         copies.clear()
         for parcel in chunk.parcels:
@@ -211,6 +218,26 @@ def _list_objects(cluster: Cluster) -> list[tuple[str, str]]:
     objects = [("region", name) for name in regions if not name.startswith(OWN_REGIONS)]
     objects += [(kind, name) for _, kind, name, _ in list_records(handle)]
     return objects[:NAMES_MAX]
+
+
+def _run_batch(runner: _Runner, chunk: Chunk, board: Board, meter: Meter) -> Reply:
+    hold_lease(runner.cluster, board, chunk.form.pool)
+    function = runner.prepare(chunk.function, False, meter.address)
+    reply = run_batch(runner.submitter, function, chunk, meter)
+    reply.host, reply.other_job = runner.host, None
+    if own := find_job():
+        jobs = (
+            _find_job_of(one.record.pid, one.record.start_ticks) for one in reply.readings.values()
+        )
+        reply.other_job = next(((own, job) for job in jobs if job and job != own), None)
+    return reply
+
+
+@lru_cache(4 * NODES_MAX)
+def _find_job_of(pid: int, _start_ticks: int) -> str:
+    with contextlib.suppress(psutil.Error):
+        return find_job(psutil.Process(pid).environ())
+    return ""
 
 
 def _run_calls(runner: _Runner, chunk: Chunk) -> Reply:

@@ -2,14 +2,15 @@
 
 The submitter sizes a batch by earlier calls. If its calls prove much slower or their results much
 larger, the worker starts no more of them, and the submitter distributes the rest. At least one
-entry finishes, and so does each entry that has started, with all its retries.
+entry finishes unless the worker retires, and so does each entry that has started, with all its
+retries. A cancelled batch interrupts its own calls.
 """
 
 from __future__ import annotations
 
 import os
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from concurrent.futures import CancelledError
 from itertools import chain, groupby
 from typing import Any
@@ -20,13 +21,13 @@ from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.mp.deaths import STACK_CHARACTERS_MAX
 from dsm_native.mp.stacks import describe_call, format_stack
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, LISTED, TIMED
+from dsm_native.scale.dask_attempts import POLL_S, get_attempt
 from dsm_native.scale.messages import NUMBERS, Chunk, Reply, encode_failure
 from dsm_native.scale.meters import Meter
 from dsm_native.shipping.packing import unpack
 from dsm_native.tasks.maps import each_of, submit_all, submit_group
 from dsm_native.tasks.submitter import Submitter
 
-POLL_S = 0.1  # between two checks of a running batch
 OVERRUN_S, OVERRUN_BYTES = 2 * BATCH_S, 4 * BATCH_BYTES
 _UNSTARTED = CancelledError()  # the outcome of an entry that returns to the submitter
 
@@ -42,9 +43,15 @@ class BatchReply(Reply):
         width: The number of the host's nodes.
         lost: The number of outcomes that report a killed node.
         readings: Those of the pool's `Meter`.
+        worker: The address of Dask's worker.
+        host: Equal for the workers that share a cluster.
+        other_job: The batch jobs of the worker and of its nodes, if they differ.
     """
 
     readings: dict[Any, Any]
+    worker: str | None
+    host: Hashable
+    other_job: tuple[str, str] | None
 
     def __init__(self, outcomes: list[Any], seconds: float, entry_ns: int, width: int) -> None:
         self.spans, self.seconds, self.width = [(len(outcomes), True)], seconds, width
@@ -87,13 +94,14 @@ def run_batch(submitter: Submitter, function: Function, chunk: Chunk, meter: Met
         entries = unpack(b"".join(chain.from_iterable(chunk.calls)))
     batch = _Batch(submitter, function, chunk, meter)
     try:
+        batch.attempt.check()
         outcomes = (batch.run_timed if chunk.form.layout == TIMED else batch.run_map)(entries)
     except BaseException:
         for results in batch.maps:
             submitter.scheduler.abandon(results)
         raise
     reply = BatchReply(outcomes, time.monotonic() - batch.started, batch.entry_ns, submitter.width)
-    reply.readings = meter.read()
+    reply.readings, reply.worker = meter.read(), batch.attempt.address
     return reply
 
 
@@ -106,9 +114,11 @@ class _Batch:
         self._submitter, self._function, self._chunk = submitter, function, chunk
         self._meter, self.started, self.entry_ns = meter, time.monotonic(), 0
         self.maps: list[MapResults] = []
+        self.attempt = get_attempt()
 
     def _wait_until(self, is_done: Callable[[], bool]) -> None:
         while not self._submitter.scheduler.wait_until(is_done, POLL_S):
+            self.attempt.check()
             if timeout := self._submitter.timeout:
                 self._meter.sample_late_calls(max(timeout - 3 * POLL_S, timeout / 2))
 
@@ -126,7 +136,8 @@ class _Batch:
         def is_over() -> bool:
             finished = results.created - results.missing
             is_large = finished * results.result_bytes > OVERRUN_BYTES
-            return not results.missing or is_large or (finished > 0 and self._is_overdue())
+            is_late = self.attempt.is_leaving() or (finished > 0 and self._is_overdue())
+            return not results.missing or is_large or is_late
 
         submit_all(submitter, Supply(self._function, results, items, submitter.payloads))
         self._wait_until(is_over)
@@ -143,6 +154,7 @@ class _Batch:
         """Run each entry as a map of its own on one node, because a node times a map's items."""
         submitter, outcomes, size = self._submitter, list[Any](), 0
         while wave := entries[len(outcomes) : len(outcomes) + submitter.width]:
+            self.attempt.check()
             self.maps, started = [], time.monotonic()
             for encoded, count in wave:
                 results = MapResults(submitter, 1, wrapped=True, whole=True, stop_within=count)
@@ -159,7 +171,7 @@ class _Batch:
                 ]
                 outcomes.append({"calls": calls})
                 size += results.created * results.result_bytes
-            if size > OVERRUN_BYTES or self._is_overdue():
+            if size > OVERRUN_BYTES or self._is_overdue() or self.attempt.is_leaving():
                 break
         return outcomes + [_UNSTARTED] * (len(entries) - len(outcomes))
 

@@ -6,10 +6,11 @@ import contextlib
 import inspect
 import operator
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from functools import partial
 from itertools import chain, islice
+from types import FunctionType, MethodType
 from typing import Any, NoReturn, Self, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count
@@ -30,6 +31,7 @@ from dsm_native.scale.encoding import CHUNKS_PER_SLOT
 from dsm_native.scale.engines import engine_of
 from dsm_native.scale.executor import HostsExecutor
 from dsm_native.scale.host import describe_host
+from dsm_native.scale.meters import name_function
 from dsm_native.scale.repeats import is_mostly_repeated
 from dsm_native.scale.streams import Stream, StreamIterator
 from dsm_native.shipping.functions import has_state
@@ -266,7 +268,9 @@ class HostsPool:
             )
             if not (is_sharing or has_state(func) or is_mutable(func)):
                 size, block = 1, size  # the program cannot tell, and single items balance better
-        stream = self._start(func, items, size, is_star, block=block)
+        # No result is read before the last one, so the first batches need not be small.
+        known = _identify_function(func), size
+        stream = self._start(func, items, size, is_star, block=block, function=known)
         stream.lift_bound()
         return partial(_collect, stream, size > 1)
 
@@ -275,12 +279,13 @@ class HostsPool:
         if (size := operator.index(size)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {size}")
         layout = SINGLE if size == 1 else TIMED if self._is_timed else LISTED
+        count = _count_items(items)
         if size > 1:
             size = min(size, GROUP_MAX) if self._is_timed else size
             items = _cut_chunks(items, size)
         sender = BatchSender(self._session, func, layout, size, is_star)
         self._capacity.refresh()
-        stream = Stream(sender, self._capacity, **options)
+        stream = Stream(sender, self._capacity, total=-(-count // size), **options)
         stream.start(items)
         self._streams.add(stream)
         return stream
@@ -333,7 +338,7 @@ class HostsPool:
         self._callbacks.shutdown()
 
     def terminate(self) -> None:
-        """Cancel the outstanding calls. Those that a host has started may still finish."""
+        """Cancel the outstanding calls. The hosts interrupt those that have started."""
         self._is_running = False
         for future in self._unfinished.copy():
             future.cancel()
@@ -369,8 +374,20 @@ def _check_arguments(initializer: object, options: dict[str, Any]) -> None:
         )
 
 
+def _identify_function(func: Any) -> Hashable:
+    inner = func.func if type(func) is partial else func
+    inner = inner.__func__ if type(inner) is MethodType else inner
+    return inner.__code__ if type(inner) is FunctionType else name_function(inner)
+
+
 def _list_items(iterable: Iterable[Any]) -> list[Any] | range:
     return iterable if type(iterable) is range else list(iterable)
+
+
+def _count_items(items: Any) -> int:
+    with contextlib.suppress(OverflowError):  # a huge range
+        return len(items) if type(items) in (list, tuple, range) else 0
+    return 0
 
 
 def _cut_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:

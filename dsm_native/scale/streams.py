@@ -14,11 +14,12 @@ the program or the engine runs under it.
 from __future__ import annotations
 
 import heapq
+import math
 import multiprocessing
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from concurrent.futures import Future
 from itertools import chain, islice
 from multiprocessing.pool import IMapIterator
@@ -28,7 +29,7 @@ from dsm_native._base.deadline import time_left
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native.scale.batch_sender import BatchSender
-from dsm_native.scale.batch_sizes import REFRESH_S, BatchSizes, Capacity
+from dsm_native.scale.batch_sizes import BatchSizes, Capacity, Demand, Host
 from dsm_native.scale.batches import (
     BATCH_BYTES,
     BATCH_S,
@@ -40,6 +41,7 @@ from dsm_native.scale.batches import (
 from dsm_native.scale.messages import NUMBERS, Reply
 
 TICK_S = 0.01  # between two checks of an incomplete batch
+FILL_S = 0.2  # after which an incomplete batch is sent
 TICK_CHUNKS_MIN = 20  # an input that yields fewer per tick is not waited for
 UNREAD_BYTES_PER_SLOT = 4 * BATCH_BYTES
 RUN_BYTES, RESULT_BYTES = 1 << 16, 64  # that an unread run and result count as, besides their data
@@ -54,6 +56,8 @@ class Stream:
         is_ordered: False to provide the runs as they arrive.
         buffersize: The most chunks that are taken and not yet read, or 0.
         block: A failure skips the later unsent chunks of its block of this many. They yield None.
+        total: The expected number of chunks, or 0.
+        function: As for `BatchSizes`.
     """
 
     def __init__(
@@ -63,22 +67,26 @@ class Stream:
         is_ordered: bool = True,
         buffersize: int = 0,
         block: int = 1,
+        total: int = 0,
+        function: Hashable = None,
     ) -> None:
-        self._sender, self._capacity, self._sizes = sender, capacity, BatchSizes(capacity)
+        self._sender, self._capacity, self._total = sender, capacity, total
+        self._sizes = BatchSizes(capacity, total, function)
         self._is_ordered, self._buffersize, self._block = is_ordered, buffersize, block
         self._changed = threading.Condition()
         self._fresh: list[Any] = []
         self._unsent: list[tuple[int, list[Any]]] = []  # a heap, by the first chunk's number
         self._running: dict[Future[Reply], tuple[int, list[Any]]] = {}
+        self._places: dict[Future[Reply], tuple[Host | None, float]] = {}  # with their start times
         self._replied: deque[Future[Reply]] = deque()
         self._finished: dict[int, tuple[Run, int]] = {}  # with their bytes, by place in the output
         self._first_failures: dict[int, int] = {}  # by block
         # The numbers of chunks that have left `_fresh`, have finished, have left `_finished`, and
         # have been read.
         self._numbered = self._arrived = self._provided = self._read = 0
-        self._unread_bytes = self._batch_count = self._seen_count = 0
+        self._unread_bytes = self._batch_count = self._in_flight = self._seen_count = 0
         self._seen_at = self._flushed_at = time.monotonic()
-        self._is_feeding = self._is_bounded = self._is_wanted = True
+        self._is_feeding = self._is_bounded = self._is_wanted = self._cancels = True
         self._is_filling = self._is_exhausted = False
         self._ending: BaseException | None = None  # the reason for a stop
         self._is_over = threading.Event()
@@ -126,9 +134,9 @@ class Stream:
             return 0
         if not (self._buffersize and self._is_bounded):
             return self._sizes.size
-        slots, space = self._capacity.slots, self._buffersize - self._numbered + self._read
-        size = min(self._sizes.size, -(-self._buffersize // slots))
-        return min(size, space) if space >= size or self._batch_count < slots else 0
+        lanes, space = self._sizes.lanes, self._buffersize - self._numbered + self._read
+        size = min(self._sizes.size, -(-self._buffersize // lanes))
+        return min(size, space) if space >= size or self._batch_count < lanes else 0
 
     def _is_full(self) -> bool:
         limit = UNREAD_BYTES_PER_SLOT * self._capacity.slots
@@ -172,26 +180,31 @@ class Stream:
     # ---- the dispatcher --------------------------------------------------------------------------
 
     def _dispatch(self) -> None:
+        demand = Demand(self._capacity)
         try:
-            while self._step():
+            while self._step(demand):
                 self._capacity.refresh()
         except BaseException as error:
             self.stop(error)
         try:
-            while self._running:
+            while self._running and self._cancels:
                 self._running.popitem()[0].cancel()
         finally:
             del self._sender  # with its parcels, although the program may retain the iterator
             self._is_over.set()
 
-    def _step(self) -> bool:
+    def _step(self, demand: Demand) -> bool:
         """Receive a reply, send a batch or wait. Return whether the map continues."""
+        self._report_demand(demand)
         if self._replied:
             self._receive(self._replied.popleft())
             return True
         with self._changed:
             if self._ending is not None or not (self._is_feeding or self._arrived < self._numbered):
                 return False
+            window, host = self._sizes.window, self._sizes.follow(self._places.values())
+            if self._sizes.window > window:
+                self._changed.notify_all()
             if (batch := self._take_batch()) is None:
                 if not self._replied:
                     self._wait()
@@ -202,16 +215,22 @@ class Stream:
         if start > self._first_failures.get(start // self._block, sys.maxsize):
             self._skip_block(start, entries)
         else:
-            future = self._sender.send(entries, start)
-            self._running[future] = batch
+            future = self._sender.send(entries, start, host.workers if host else ())
+            self._running[future], self._places[future] = batch, (host, time.monotonic())
+            self._in_flight += len(entries)
             future.add_done_callback(self._note_reply)
         return True
 
+    def _report_demand(self, demand: Demand) -> None:
+        sent, is_busy = self._arrived + self._in_flight, self._batch_count >= self._sizes.lanes
+        total: float = self._numbered
+        if self._is_feeding:
+            total = self._total if self._total >= self._numbered else math.inf
+        room = (self._buffersize or math.inf) - self._batch_count
+        demand.update(is_busy, max(self._arrived, self._batch_count), total - sent, room)
+
     def _wait(self) -> None:
-        if self._is_filling and self._is_feeding:
-            self._changed.wait(TICK_S)
-        elif not self._changed.wait(REFRESH_S):
-            self._changed.notify_all()  # the feeder has more to do if a host has joined
+        self._changed.wait(TICK_S if self._is_filling and self._is_feeding else BATCH_S)
 
     def _take_batch(self) -> tuple[int, list[Any]] | None:
         if self._batch_count >= self._sizes.window:
@@ -235,7 +254,7 @@ class Stream:
         if now < self._seen_at + TICK_S:
             return False
         growth, self._seen_count, self._seen_at = count - self._seen_count, count, now
-        return count > 0 and (growth < TICK_CHUNKS_MIN or now > self._flushed_at + BATCH_S)
+        return count > 0 and (growth < TICK_CHUNKS_MIN or now > self._flushed_at + FILL_S)
 
     def _skip_block(self, start: int, entries: list[Any]) -> None:
         count = min(len(entries), self._block - start % self._block)
@@ -252,6 +271,8 @@ class Stream:
 
     def _receive(self, future: Future[Reply]) -> None:
         start, entries = self._running.pop(future)
+        self._in_flight -= len(entries)
+        del self._places[future]
         try:
             reply = self._sender.receive(future, start, len(entries))
         except BaseException as error:  # Dask's cancellation is no `Exception`
@@ -321,6 +342,7 @@ class Stream:
     def drop_reader(self) -> None:
         """End a map that has a `buffersize`. Any other continues and discards its results."""
         if self._buffersize:
+            self._cancels = False  # or the running calls would be interrupted
             self.stop(ValueError("cannot read the results: their iterator was dropped"))
         else:
             self._is_wanted = False

@@ -91,6 +91,44 @@ def generate_program(seed):
     return f"OPTIONS = dict({options})\ndef run(pool):\n    {body}\n"
 
 
+POOL_DEFINITIONS = """
+rng, LARGE, cache, count = np.random.default_rng(0), np.arange(20_000), {}, 0
+
+class Tally:
+    calls = 0
+
+def draw(_):
+    return int(rng.choice(LARGE)), SETTINGS["offset"]
+
+def remember(item):
+    return cache.setdefault(item % 2, len(cache)), len(LARGE)
+
+def increment(_):
+    global count
+    count, Tally.calls = count + 1, Tally.calls + 2
+    return count, Tally.calls, bump(LARGE)
+
+def read_all(_):
+    return count, len(cache), Tally.calls, int(LARGE[0])
+"""
+POOL_CALLS = ["pool.apply({}, [1])", "pool.map({}, range(5), 5)", "list(pool.imap({}, [3]))"]
+POOL_CALLS += [
+    "sorted(pool.map({}, [2] * 6, 1))",
+    "pool.apply_async(functools.partial({}, 0)).get()",
+]
+
+
+def generate_pool_program(seed):
+    """Return the source of a program with state in the one worker of a pool."""
+    choose = random.Random(seed).choice
+    functions = ["draw", "remember", "increment", "read_all"]
+    calls = [choose(POOL_CALLS).format(choose(functions)) for _ in range(8)]
+    options = choose(["", f"initializer=initialize, initargs=({choose(BOXES)},)"])
+    body = "\n    ".join(["results = []", *(f"results.append({call})" for call in calls)])
+    run = f"def run(pool):\n    {body}\n    return results\n"
+    return f"{POOL_DEFINITIONS}\nOPTIONS = dict({options})\n{run}"
+
+
 def run_program(source, create_executor, **settings):
     """Return the program's results on a new executor."""
     program = {"__name__": "__main__", "RUN": f"reads of {uuid.uuid4()}"}

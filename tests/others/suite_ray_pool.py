@@ -16,7 +16,7 @@ from suite_ray import ray_hosts
 pytest.register_assert_rewrite("test_hosts_pool")
 from test_hosts_pool import *  # noqa: E402, F403
 
-ON_RAY_IN_CI = ("both_pools", "killed_host")
+ON_RAY_IN_CI = ("both_pools", "killed_host", "frees_the_hosts")
 if SAMPLED:
     for test in [name for name in globals() if name.startswith("test_")]:
         if not any(part in test for part in ON_RAY_IN_CI):

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import gc
 import itertools
+import math
 import multiprocessing
 import os
 import queue
@@ -25,6 +26,7 @@ import dsm_native as dsm
 from dsm_native import mp
 from dsm_native.scale import HostsPool
 from dsm_native.scale.batch_sizes import BatchSizes, Capacity
+from dsm_native.scale.host_batches import BatchReply
 from dsm_native.scale.messages import Chunk
 
 
@@ -174,10 +176,31 @@ def test_each_call_sees_the_etcd_revision_of_its_submitter(pool, monkeypatch):
 
 
 def test_first_batches_have_a_chunk_for_each_node():
-    capacity = Capacity(SimpleNamespace(slots=lambda: 4, hosts=lambda: "ab"), nodes=6)
-    capacity.refresh()
+    engine = SimpleNamespace(count_slots=lambda: {"a": 2, "b": 2})
+    (capacity := Capacity(engine, nodes=6)).refresh()
     sizes = BatchSizes(capacity)
     assert (sizes.window, sizes.size) == (4, 3)
+
+
+def test_short_calls_take_two_batches_per_host_and_long_ones_all_slots():
+    def reply_from_all(seconds):
+        for worker in slots:
+            reply = BatchReply([0], seconds, int(seconds * 1e9), width=8)
+            reply.worker, reply.host = worker, worker[0]
+            sizes.adapt(reply)
+
+    slots = {f"{host}{number}": 1 for host in "ab" for number in range(8)}
+    engine = SimpleNamespace(count_slots=slots.copy, has_central_scheduler=True)
+    (capacity := Capacity(engine, nodes=1)).refresh()
+    sizes, running = BatchSizes(capacity), []
+    reply_from_all(0.001)
+    while len(running) < sizes.window:
+        running.append((sizes.follow(running), math.inf))
+    assert sorted(host.workers[0] for host, _ in running) == ["a0", "a0", "b0", "b0"]
+    sizes.follow([(running[0][0], 0.0), *running[1:]])  # one batch is overdue
+    assert sizes.window == 5
+    reply_from_all(10)
+    assert (sizes.follow([]), sizes.window, sizes.size) == (None, 16, 1)
 
 
 def test_each_encoding_of_items_and_results_preserves_the_value(pool, hosts):
@@ -274,6 +297,25 @@ def test_task_timeout_covers_one_call_of_a_chunk(create_pool):
         assert read_outcomes(pool.imap(int, "12x4", 2)) == [1, 2, ValueError]
         outcomes = read_outcomes(pool.imap(time.sleep, [0.1] * 32 + [0, 1000, 0], 32))
     assert outcomes == [None] * 32 + [dsm.TaskTimeoutError]
+
+
+def test_terminate_frees_the_hosts_and_spares_the_calls_of_other_pools(create_pool, tmp_path):
+    def wait(name):
+        (tmp_path / name).touch()
+        while (tmp_path / name).exists():
+            time.sleep(0.01)
+        return name
+
+    with create_pool() as other:
+        spared = other.apply_async(wait, ["spared"])
+        eventually((tmp_path / "spared").exists, "the first call starts")
+        with create_pool() as pool:
+            for _ in range(2):
+                pool.apply_async(wait, ["ended"])
+            eventually((tmp_path / "ended").exists, "the other host is busy too")
+        assert other.apply_async(abs, [-1]).get(TIMEOUT_S) == 1
+        (tmp_path / "spared").unlink()
+        assert (spared.get(TIMEOUT_S), other.report().deaths) == ("spared", 0)
 
 
 def test_stream_survives_a_killed_host(pool, hosts, tmp_path):

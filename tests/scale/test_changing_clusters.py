@@ -1,0 +1,116 @@
+"""A `HostsPool` follows a Dask cluster that grows, shrinks or shares its hosts between jobs."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from functools import partial
+
+import pytest
+from dask_hosts import LOOPBACK, end, start_host, start_scheduler
+from processes import TIMEOUT_S, eventually
+
+import dsm_native as dsm
+from dsm_native import attached
+from dsm_native.scale import HostsPool, dask_attempts
+
+distributed = pytest.importorskip("distributed")
+
+
+@pytest.fixture
+def dask(name):
+    """A cluster without workers, which starts them in this process."""
+    options = {"threads_per_worker": 1, "processes": False, "silence_logs": 50, **LOOPBACK}
+    with distributed.LocalCluster(n_workers=0, **options) as cluster:
+        yield cluster
+    while opened := attached.find(name):  # the workers leave it open
+        opened.close()
+    end(name)
+
+
+@pytest.fixture
+def create_pool(dask, name):
+    with distributed.Client(dask, set_as_default=False) as client:
+        yield partial(HostsPool, client, cluster=name, nodes=1, linger=0)
+
+
+def hold(folder, number):
+    """Record each start of a call. The first call waits for the file "open"."""
+    with open(folder / "starts", "a") as file:
+        print(number, file=file)
+    while not (number or (folder / "open").exists()):
+        time.sleep(0.01)
+    return number
+
+
+def retire_first_worker(dask, folder):
+    eventually((folder / "starts").exists, "the first call starts")
+    (address,) = dask.scheduler.workers
+    dask.scale(2)
+    dask.sync(dask.scheduler.retire_workers, workers=[address], close_workers=True)
+
+
+def test_endless_map_of_short_calls_grows_an_adaptive_cluster(dask, create_pool):
+    dask.adapt(minimum=0, maximum=3, interval="100ms")
+    with create_pool() as pool:
+        results = pool.imap(time.sleep, itertools.repeat(0.01))
+        eventually(lambda: len(dask.scheduler.workers) == 3, "the cluster grows", timeout_s=90)
+        assert next(results) is None
+    eventually(lambda: not dask.scheduler.tasks, "the scheduler forgets the backlog")
+
+
+def test_retiring_worker_delivers_its_calls_without_a_retry(dask, create_pool, tmp_path):
+    dask.scale(1)
+    with create_pool(retries=0) as pool:
+        results = pool.map_async(partial(hold, tmp_path), range(20))
+        retire_first_worker(dask, tmp_path)
+        (tmp_path / "open").touch()
+        assert results.get(TIMEOUT_S) == list(range(20))
+    assert sorted(map(int, (tmp_path / "starts").read_text().split())) == list(range(20))
+
+
+def test_call_that_outlasts_a_retirement_never_runs_twice_without_retries(
+    dask, create_pool, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(dask_attempts, "HANDOVER_S", 0.1)
+    monkeypatch.setattr(dask_attempts, "SILENCE_S", 0.5)
+    dask.scale(1)
+    with create_pool(retries=0) as pool:
+        result = pool.apply_async(hold, [tmp_path, 0])
+        retire_first_worker(dask, tmp_path)
+        with pytest.raises(dsm.WorkerLostError, match="retirement.*hold"):
+            result.get(TIMEOUT_S)
+    assert (tmp_path / "starts").read_text() == "0\n"
+
+
+def test_other_number_of_nodes_is_refused_with_remedies_that_work(dask, create_pool, name):
+    dask.scale(1)
+    with create_pool() as pool:
+        pool.apply(int)
+    with create_pool(nodes=2) as pool:
+        with pytest.raises(dsm.UsageError, match=rf"nodes=1, not 2.*cluster=.*dsm stop {name}"):
+            pool.apply(int)
+        end(name)
+        assert pool.map(abs, [-1]) == [1]
+
+
+def test_jobs_that_share_a_cluster_cause_one_warning(tmp_path, caplog):
+    def find_job(_):
+        return os.environ["SLURM_JOB_ID"]
+
+    def has_warned():
+        assert set(pool.map(find_job, range(2))) == {"1"}
+        return any("job '2'" in text and "DSM_HOST" in text for text in caplog.messages)
+
+    def enter_job():
+        os.environ["SLURM_JOB_ID"] = "2"
+
+    with (
+        start_scheduler() as client,
+        start_host(client, tmp_path, SLURM_JOB_ID="1"),
+        HostsPool(client, nodes=1) as pool,
+    ):
+        assert not has_warned()
+        client.run(enter_job)
+        assert has_warned()
