@@ -44,7 +44,7 @@ class Session:
     """The state that all maps and calls of a pool share. Safe from any thread.
 
     The pool's key on the board is that of an empty parcel. The nodes free their state when it has
-    gone, so the session ends when it and its batches have dropped that parcel.
+    gone, which also happens if the program drops the pool or is killed.
     """
 
     def __init__(self, executor: HostsExecutor, initializer: Any, initargs: Any) -> None:
@@ -75,6 +75,8 @@ class Session:
     def close(self) -> None:
         """Free the parcels and the nodes' state."""
         with self._lock:
+            if self._key is not None:  # the traceback of a call's exception may refer to it
+                self._key.withdraw()
             self._key, self._script = None, ScriptState(self.engine)
             self.needs = Needs(self.engine)
 

@@ -28,6 +28,7 @@ POLL_S = 0.1
 SILENCE_S = 5.0  # after which a retired worker counts as gone
 HANDOVER_S = 30.0  # Dask waits as long for the threads of a closing worker
 _HANDLER = _PLUGIN = "dsm_attempts"
+_WAIT = {"step": "wait"}
 
 # ---- in the scheduler ----------------------------------------------------------------------------
 
@@ -64,7 +65,7 @@ class _Records:
         if is_planned := self._has_retired(record.worker):
             record.heard_at = record.heard_at or time.monotonic()
             if time.monotonic() < record.heard_at + SILENCE_S:
-                return {"step": "wait"}
+                return _WAIT
         self._records[run] = _Record(worker, losses := record.losses + (not is_planned))
         return {"step": "repeat", "losses": losses, "worker": record.worker, "planned": is_planned}
 
@@ -99,12 +100,17 @@ def install_attempts(dask_scheduler: Any = None) -> None:
 # ---- in a worker ---------------------------------------------------------------------------------
 
 
+def _find_address(worker: Any) -> str:
+    """Return the address under which the scheduler lists the worker."""
+    return str(worker.contact_address or worker.address)
+
+
 class Attempt:
     """One run of a batch. Without a worker of Dask, no event concerns it."""
 
     def __init__(self, worker: Any = None, name: str = "") -> None:
         self._worker, self._name = worker, name
-        self.address: str | None = worker and worker.address
+        self.address: str | None = worker and _find_address(worker)
         self.is_wanted, self.reply = True, None
 
     def is_leaving(self) -> bool:
@@ -136,7 +142,7 @@ async def _hand_over(worker: Any, attempts: dict[str, Attempt]) -> None:
             run: one.reply and to_serialize(pickle.dumps(one.reply, 5))
             for run, one in attempts.copy().items()
         }
-        request = getattr(worker.scheduler, _HANDLER)(worker=worker.address, replies=replies)
+        request = getattr(worker.scheduler, _HANDLER)(worker=_find_address(worker), replies=replies)
         wanted = (await asyncio.wait_for(request, SILENCE_S))["wanted"]
         for run in replies.keys() - set(wanted):
             attempts.pop(run, Attempt()).is_wanted = False
@@ -186,7 +192,7 @@ def run_attempt(name: str, retries: int, run: Callable[..., Any], *arguments: An
     attempts = _list_attempts(worker)
     try:
         attempts[name] = _current.attempt = attempt
-        request = {"worker": worker.address, "run": name}
+        request = {"worker": attempt.address, "run": name}
         while (answer := call_scheduler(worker, _HANDLER, install_attempts, **request)) == _WAIT:
             attempt.check()
             time.sleep(POLL_S)
@@ -206,6 +212,3 @@ def run_attempt(name: str, retries: int, run: Callable[..., Any], *arguments: An
         raise
     finally:
         _current.attempt = None
-
-
-_WAIT = {"step": "wait"}

@@ -43,6 +43,7 @@ CLASS = ""  # the name of the key whose value is the class itself
 NAMESAKES_MAX = 8  # classes of one name whose state is retained
 FUNCTIONS_MAX = 64  # whose closures are retained
 LEASE_S = 60.0  # an engine may stop all its workers between two batches
+RENEWAL_S = 1.0  # between two of a host's questions to the scheduler
 UNLOADED = "_dsm_delivery"  # an exception's attribute: the delivery that could not be unpickled
 _LEASES = "\0pool leases"
 
@@ -93,6 +94,9 @@ def hold_lease(cluster: attached.ClusterLike, board: Board, pool: str) -> None:
     leases = cached_region(cluster._handle, _LEASES)
 
     def renew() -> bool:
+        end, _ = versioned(leases, pool, 0.0)
+        if not end or end > time.monotonic() + LEASE_S - RENEWAL_S:  # another worker has asked
+            return bool(end)
         try:
             is_alive = board.has(pool)
         except Exception:  # the scheduler may return, or other workers may still reach it

@@ -48,7 +48,7 @@ EXIT_S = 1.0
 
 
 class Parcel:
-    """A published value. It is withdrawn when this object is freed.
+    """A published value. It is withdrawn when this object is freed, or by `withdraw()`.
 
     Attributes:
         source: The argument that reaches a worker as the `Source` of the value.
@@ -59,7 +59,7 @@ class Parcel:
     def __init__(self, engine: Engine, parts: Parts, needs: Any) -> None:
         self.key, self.client, self.needs = urandom(16).hex(), engine.client, needs
         finalizer = weakref.finalize(self, _start_withdrawal, engine.board, self.key, os.getpid())
-        finalizer.atexit = False
+        finalizer.atexit, self.withdraw = False, finalizer
         self.unreported_bytes = sum(map(len, parts))
         self.source = engine.publish(self.key, Pieces(cut_pieces(parts, PIECE_BYTES)))
 

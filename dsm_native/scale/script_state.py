@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import pickle
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -50,6 +51,7 @@ from dsm_native.shipping.unchanged import Memo
 _ABSENT = object()
 _CACHED = type(cache(int))
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
+_SHORT_BYTES = 256  # of a constant whose text is its digest
 _numbers = itertools.count(1)
 
 
@@ -212,7 +214,7 @@ class Snapshot:
 
     def _measure(self, value: Any) -> tuple[object, _Uses]:
         uses, needs = _Uses([], {}), Needs(self._state.engine)
-        if type(value) in _CONSTANTS and type(value) not in (int, str, bytes):
+        if type(value) in _CONSTANTS and sys.getsizeof(value) < _SHORT_BYTES:
             return repr(value), uses
 
         def reduce(part: Any, by_value: Any) -> Any:
