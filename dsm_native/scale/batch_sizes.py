@@ -186,7 +186,8 @@ class Demand:
         """
         now, capacity = time.monotonic(), self._capacity
         self._busy_s += (now - self._seen_at) * self._is_busy
-        self._seen_at, self._is_busy = now, is_busy
+        # The wait for a first worker says nothing about the work.
+        self._seen_at, self._is_busy = now, is_busy and bool(capacity.hosts[0].workers)
         if self._backlog is None or now < self._shown_at + REFRESH_S:
             return
         self._slot_s += self._busy_s * capacity.slots

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError
 from dataclasses import dataclass
 from functools import cache
+from importlib import import_module
 from typing import Any
 
 from dsm_native._base.per_process import declare_lock
@@ -29,6 +30,11 @@ SILENCE_S = 5.0  # after which a retired worker counts as gone
 HANDOVER_S = 30.0  # Dask waits as long for the threads of a closing worker
 _HANDLER = _PLUGIN = "dsm_attempts"
 _WAIT = {"step": "wait"}
+
+
+def _serialize(data: bytes) -> Any:
+    return import_module("distributed.protocol").to_serialize(data)
+
 
 # ---- in the scheduler ----------------------------------------------------------------------------
 
@@ -51,8 +57,6 @@ class _Records:
         return self._begin(worker, run) if run else self._take_over(worker, replies)
 
     def _begin(self, worker: str, run: str) -> dict[str, Any]:
-        from distributed.protocol import to_serialize
-
         if worker not in self._scheduler.workers:
             return {"step": "cancel"}
         if (record := self._records.get(run)) is None:
@@ -61,7 +65,7 @@ class _Records:
             self._records[run] = _Record(worker)
             return {"step": "start"}
         if record.reply is not None:
-            return {"step": "return", "reply": to_serialize(record.reply)}
+            return {"step": "return", "reply": _serialize(record.reply)}
         if is_planned := self._has_retired(record.worker):
             record.heard_at = record.heard_at or time.monotonic()
             if time.monotonic() < record.heard_at + SILENCE_S:
@@ -133,13 +137,11 @@ def get_attempt() -> Attempt:
 
 
 async def _hand_over(worker: Any, attempts: dict[str, Attempt]) -> None:
-    from distributed.protocol import to_serialize
-
     if attempts:  # the scheduler would answer that it does not know this worker
         worker.periodic_callbacks["heartbeat"].stop()
     while attempts:
         replies = {
-            run: one.reply and to_serialize(pickle.dumps(one.reply, 5))
+            run: one.reply and _serialize(pickle.dumps(one.reply, 5))
             for run, one in attempts.copy().items()
         }
         request = getattr(worker.scheduler, _HANDLER)(worker=_find_address(worker), replies=replies)

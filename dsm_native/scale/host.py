@@ -14,8 +14,6 @@ from collections.abc import Callable, Hashable
 from functools import lru_cache, partial
 from typing import Any
 
-import psutil
-
 from dsm_native._base.cgroups import processors
 from dsm_native._base.jobs import find_job
 from dsm_native._base.per_process import declare_lock
@@ -235,6 +233,8 @@ def _run_batch(runner: _Runner, chunk: Chunk, board: Board, meter: Meter) -> Rep
 
 @lru_cache(4 * NODES_MAX)
 def _find_job_of(pid: int, _start_ticks: int) -> str:
+    import psutil  # each node imports this module
+
     with contextlib.suppress(psutil.Error):
         return find_job(psutil.Process(pid).environ())
     return ""
