@@ -14,7 +14,7 @@ from benches.harness.targets import Target
 from benches.tasks.hosts import start_dask, time_cpu
 from dsm_native.scale import HostsPool
 
-NODES, CALL_S = 16, 0.005
+NODES, CALL_S = 16, 0.01
 CALLABLES = {"method": "a method", "partial": "a partial of a dict"}
 TARGETS = (
     Target("hosts_batch_rate", f"Batches per second for a host of {NODES} nodes", 12, 3, unit="/s"),
@@ -54,7 +54,7 @@ def look_up(table: dict, number: int) -> int:
 
 
 def count_batches(quick: bool) -> Findings:
-    """Measure a steady stream. The scheduler's CPU time includes its idle work."""
+    """Count the batches of a steady stream. A burst of single calls gives the cost of each."""
 
     def read_scheduler(dask_scheduler):
         return dask_scheduler.n_tasks, time.thread_time(), time.monotonic()
@@ -72,14 +72,21 @@ def count_batches(quick: bool) -> Findings:
                 1 for _ in itertools.takewhile(lambda _, at=end: time.monotonic() < at, results)
             )
             readings.append(client.run_on_scheduler(read_scheduler))
-    batches, cpu_s, elapsed_s = (last - first for first, last in zip(*readings, strict=True))
+        pool.terminate()
+        with HostsPool(client, nodes=nodes, linger=0) as other:
+            other.apply(int)
+            before = client.run_on_scheduler(read_scheduler)[1]
+            calls = [other.apply_async(int) for _ in range(10 if quick else 300)]
+            assert not any(call.get() for call in calls)
+            each_s = (client.run_on_scheduler(read_scheduler)[1] - before) / len(calls)
+    batches, _, elapsed_s = (last - first for first, last in zip(*readings, strict=True))
     found.raw["hosts_batch_rate"] = {
         "batches": [batches],
-        "scheduler_cpu_s": [cpu_s],
+        "scheduler_cpu_s_per_batch": [each_s],
         "busy_share_of_nodes": [count * CALL_S / elapsed_s / nodes],
     }
     found.figures["hosts_batch_rate"] = ratio([batches], [elapsed_s])
-    found.figures["hosts_busy_estimate"] = ratio([elapsed_s], [cpu_s])
+    found.figures["hosts_busy_estimate"] = ratio([elapsed_s], [max(batches, 1) * each_s])
     return found
 
 

@@ -147,7 +147,7 @@ class BatchSizes:
         size = int(count * BATCH_S / max(reply.seconds, 1e-6))
         self._is_starting &= len(reply.spans) == 1 and count <= self.least
         if self._is_starting and reply.entry_seconds:  # this saves a round of small batches
-            size = int(BATCH_S / reply.entry_seconds)
+            size = max(size, int(BATCH_S / reply.entry_seconds))
         if len(reply.spans) > 1:  # the calls have changed, so their average says nothing
             size = 1
         elif reply.seconds < SHORT_S:

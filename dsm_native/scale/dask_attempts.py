@@ -3,7 +3,8 @@
 - Before it starts, an attempt asks the scheduler how the previous one has ended.
 - Dask removes a retiring worker at once, and starts its tasks elsewhere. That worker therefore
   finishes the chunks that have started, and hands its replies to the scheduler. The next attempt
-  returns such a reply. If none comes, it runs the batch without using a retry.
+  returns such a reply. If none comes, it runs the batch without using a retry. A worker that
+  closes in order counts as retiring, because `cluster.scale()` may only close it.
 - A running attempt polls its worker's own state to learn of a cancellation or a retirement.
 """
 
@@ -66,7 +67,7 @@ class _Records:
             return {"step": "start"}
         if record.reply is not None:
             return {"step": "return", "reply": _serialize(record.reply)}
-        if is_planned := self._has_retired(record.worker):
+        if is_planned := bool(record.heard_at) or self._has_retired(record.worker):
             record.heard_at = record.heard_at or time.monotonic()
             if time.monotonic() < record.heard_at + SILENCE_S:
                 return _WAIT
@@ -76,7 +77,7 @@ class _Records:
     def _take_over(self, worker: str, replies: dict[str, bytes | None]) -> dict[str, Any]:
         """Store the replies of a retired worker. Return the batches that it should finish."""
         wanted = []
-        for run, reply in replies.items() if self._has_retired(worker) else ():
+        for run, reply in replies.items():
             record = self._records.get(run)
             if record is not None and record.worker == worker and run in self._scheduler.tasks:
                 record.heard_at, record.reply = time.monotonic(), reply
@@ -86,8 +87,7 @@ class _Records:
     def _has_retired(self, worker: str) -> bool:
         events = [event for _, event in self._scheduler.get_events(worker) if type(event) is dict]
         states = [one["status"] for one in events if one.get("action") == "worker-status-change"]
-        states = [state for state in states if state != "closing"]
-        return states[-1:] == ["closing_gracefully"]
+        return bool(states) and states[-1].startswith("closing")
 
     def _sweep(self) -> None:
         tasks = self._scheduler.tasks

@@ -60,11 +60,20 @@ def test_endless_map_of_short_calls_grows_an_adaptive_cluster(dask, create_pool)
     eventually(lambda: not dask.scheduler.tasks, "the scheduler forgets the backlog")
 
 
-def test_retiring_worker_delivers_its_calls_without_a_retry(dask, create_pool, tmp_path):
+def close_first_worker(dask, folder):
+    eventually((folder / "starts").exists, "the first call starts")
+    (worker,) = dask.workers.values()
+    dask.scale(2)
+    dask.loop.add_callback(worker.close)
+    eventually(lambda: worker.status.name == "closing", "the worker closes")
+
+
+@pytest.mark.parametrize("retire", [retire_first_worker, close_first_worker])
+def test_retiring_worker_delivers_its_calls_without_a_retry(dask, create_pool, tmp_path, retire):
     dask.scale(1)
     with create_pool(retries=0) as pool:
         results = pool.map_async(partial(hold, tmp_path), range(20))
-        retire_first_worker(dask, tmp_path)
+        retire(dask, tmp_path)
         (tmp_path / "open").touch()
         assert results.get(TIMEOUT_S) == list(range(20))
     assert sorted(map(int, (tmp_path / "starts").read_text().split())) == list(range(20))

@@ -182,6 +182,15 @@ def test_first_batches_have_a_chunk_for_each_node():
     assert (sizes.window, sizes.size) == (4, 3)
 
 
+def test_batches_grow_if_their_chunks_ran_side_by_side():
+    engine = SimpleNamespace(count_slots=lambda: {"a": 1}, has_central_scheduler=True)
+    (capacity := Capacity(engine, nodes=8)).refresh()
+    sizes, reply = BatchSizes(capacity), BatchReply([0] * 8, 0.1, 10**8, width=8)
+    reply.worker = reply.host = "a"
+    sizes.adapt(reply)
+    assert sizes.size > 16
+
+
 def test_short_calls_take_two_batches_per_host_and_long_ones_all_slots():
     def reply_from_all(seconds):
         for worker in slots:
