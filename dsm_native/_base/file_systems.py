@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from dsm_native._native.arrays.files import fetch_status, read_file_system_type
 
+_OVERLAY = 0x794C7630
 # Any other type counts as shared, because the rules for those are safe everywhere.
 _LOCAL_TYPES = {
     0xEF53,  # ext2 to ext4
@@ -22,7 +23,7 @@ _LOCAL_TYPES = {
     0xCA451A4E,  # bcachefs
     0x01021994,  # tmpfs
     0x858458F6,  # ramfs
-    0x794C7630,  # OverlayFS
+    _OVERLAY,
     0x4D44,  # FAT
     0x2011BAB0,  # exFAT
 }
@@ -31,6 +32,11 @@ _LOCAL_TYPES = {
 def is_local(path: str) -> bool:
     """Return whether a file is on a disk of this host."""
     return read_file_system_type(path, os.stat(path).st_dev) in _LOCAL_TYPES
+
+
+def is_on_overlay(path: str) -> bool:
+    """Return whether a file is on OverlayFS, as those of a container's image are."""
+    return read_file_system_type(path, os.stat(path).st_dev) == _OVERLAY
 
 
 def has_global_locks(path: str) -> bool:

@@ -17,7 +17,7 @@ import struct
 from contextlib import suppress
 
 from dsm_native._base.standard_streams import move_above_streams
-from dsm_native._native.arrays.files import OwnedDescriptor
+from dsm_native._native.arrays.files import OwnedDescriptor, may_chown
 
 WORK_FOLDER = ".frozen-work"
 SLOTS = 1 << 29  # of two bytes, for readers and then for writers. All offsets fit into 31 bits.
@@ -31,20 +31,27 @@ def create_work_folder(folder: str) -> str:
     path = os.path.join(folder, WORK_FOLDER)
     with suppress(FileExistsError):
         os.mkdir(path)
-        with suppress(OSError):  # the file system may have fixed modes
-            os.chmod(path, stat.S_IMODE(os.stat(folder).st_mode))
+        _share(path, status := os.stat(folder), stat.S_IMODE(status.st_mode))
     return path
+
+
+def _share(file: str | int, folder: os.stat_result, mode: int) -> None:
+    """Give a new file a mode, and the group of a directory."""
+    with suppress(OSError):  # this user may not be in that group
+        if os.stat(file).st_gid != folder.st_gid and may_chown():
+            os.chown(file, -1, folder.st_gid)
+    with suppress(OSError):  # the file system may have fixed modes
+        os.chmod(file, mode)
 
 
 def open_locks(folder: str, access: int, may_create: bool) -> int:
     """Return a new descriptor of the file `locks` for a directory."""
     path, flags = os.path.join(folder, WORK_FOLDER, "locks"), os.O_NOFOLLOW | os.O_NONBLOCK
     if may_create and not os.path.exists(path):
-        mode = 0o444 | os.stat(create_work_folder(folder)).st_mode & 0o222
+        mode = 0o444 | (work := os.stat(create_work_folder(folder))).st_mode & 0o222
         with suppress(FileExistsError):
             number = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL, mode)
-            with suppress(OSError):
-                os.fchmod(number, mode)
+            _share(number, work, mode)
             os.close(number)
     return move_above_streams(os.open(path, access | flags))
 

@@ -18,7 +18,7 @@ from dsm_native._frozen.definitions import find_definitions
 from dsm_native._frozen.drafts import Draft
 from dsm_native._frozen.file_format import FORMAT, HEADER, HEADER_BYTES, MAGIC, hash_file
 from dsm_native._frozen.file_objects import join_object, split_object
-from dsm_native._frozen.fullness import FULL, grade_fullness
+from dsm_native._frozen.fullness import has_lost_data
 from dsm_native._frozen.streams import open_stream
 from dsm_native._frozen.unpickling import check_complete
 from dsm_native._native.frozen import frozen
@@ -133,7 +133,7 @@ class Contents:
 
     def has_lost_data(self, load_old: Callable[[], Any]) -> bool:
         """Return whether the value is emptier than an earlier one."""
-        return (grade := grade_fullness(self._value)) < FULL and grade < grade_fullness(load_old())
+        return has_lost_data(self._value, load_old)
 
     def finish(self, origin: dict[str, Any]) -> None:
         """Write the other sections, a manifest that includes `origin`, and the header."""

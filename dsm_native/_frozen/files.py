@@ -253,6 +253,15 @@ def _retry_stale(read: Callable[[], T]) -> T:
     return read()
 
 
+def _list_build_failures() -> tuple[type[BaseException], ...]:
+    """A `build` may exit without its input, but the exit of a signal handler must take effect."""
+    import signal
+
+    handlers = filter(callable, map(signal.getsignal, signal.valid_signals()))
+    has_handler = any(it is not signal.default_int_handler for it in handlers)
+    return (Exception,) if has_handler else (Exception, SystemExit)
+
+
 class _Request:
     """One call of `open_frozen`."""
 
@@ -297,7 +306,7 @@ class _Request:
             return f"it has version {manifest['version']!r} instead of {self._version!r}"
         if can_build and not self.options.match(manifest):
             return "it was built with other options"
-        sources = inspect_sources(self._sources, self._location)
+        sources = inspect_sources(self._sources, self._location, manifest)
         comparison = Comparison(self._location)
         if change := comparison.find_change(sources, manifest["sources"], is_complete=can_build):
             return change
@@ -444,9 +453,10 @@ class _Request:
         fallback, self._fallback = self._fallback, None
         with (explaining := ExplainingErrors("build", self._path)):
             sources, records = _retry_stale(read_sources)
+        failures = _list_build_failures() if fallback else ()
         try:
             write_draft(draft, explaining, build(), self.options, describe)
-        except (Exception, SystemExit) as error:
+        except failures as error:
             if fallback and (found := self._try_old(*fallback, error)):
                 return found
             raise

@@ -12,10 +12,12 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 
+from dsm_native._base.file_systems import is_on_overlay
 from dsm_native._lifetime.proc import Stat
 from dsm_native._native import steady_time as time
 
 _LINKS_MAX = 40
+_TICK_NS = 25_000_000  # between the times that one call gives to two files
 
 # For each file that this process has built with old code: the specs of those listed modules.
 _specs: dict[str, dict[str, object]] = {}
@@ -61,14 +63,20 @@ def _date_change(path: str, links_left: int) -> int:
         status = os.lstat(path)
         if os.path.islink(path) and links_left:
             latest = _date_change(os.path.join(folder, os.readlink(path)), links_left - 1)
-        # A new entry changes both times of its directory, and a rename only that of the status.
-        if not os.path.isdir(path) or os.path.islink(path) or _is_moved(status):
+        if not os.path.isdir(path) or os.path.islink(path) or _is_moved(status, folder):
             latest = max(latest, status.st_ctime_ns)
     return latest if folder == path else max(latest, _date_change(folder, links_left))
 
 
-def _is_moved(folder: os.stat_result) -> bool:
-    return folder.st_ctime_ns > folder.st_mtime_ns
+def _is_moved(folder: os.stat_result, parent: str) -> bool:
+    """A new entry changes both times of a directory, and a rename only that of its status.
+
+    So do `chmod`, and the first write below a directory in a container's image. Unlike a rename,
+    they do not change the parent. OverlayFS renames no directory of the image.
+    """
+    if folder.st_ctime_ns <= folder.st_mtime_ns or is_on_overlay(parent):
+        return False
+    return os.stat(parent).st_mtime_ns > folder.st_ctime_ns - _TICK_NS
 
 
 def _date_start() -> int:

@@ -33,17 +33,25 @@ class Outputs:
         folder, name = os.path.split(path)
         if WORK_FOLDER in folder.split("/"):
             return True
-        return self.has_entry(path, name, identify(os.stat(folder)), None)
+        if self.has_entry(path, name, identify(os.stat(folder)), None):
+            return True
+        return name.endswith(".frozen") and self.is_derived(path, None)
 
     def has_entry(self, path: str, name: str, folder: tuple[int, int], root: str | None) -> bool:
-        """Return whether an entry of a directory is an output. `root` is the source above it."""
+        """Return whether an entry of a directory is an output. `root` is the source above it.
+
+        This reads no frozen file in another directory. Ask `is_derived` about those.
+        """
         own_names = self._names.get(folder, ())
         if name in own_names or (name[:1] == "." and _is_hidden_output(name, bool(own_names))):
             return True
-        if not name.endswith(".frozen") and not (
-            own_names and os.path.splitext(name)[1] in (os.path.splitext(it)[1] for it in own_names)
-        ):
+        if not own_names:
             return False
+        endings = ".frozen", *(os.path.splitext(it)[1] for it in own_names)
+        return os.path.splitext(name)[1] in endings and self.is_derived(path, root, is_beside=True)
+
+    def is_derived(self, path: str, root: str | None, is_beside: bool = False) -> bool:
+        """Return whether a file is a frozen one, and has ours among its sources."""
         try:
             manifest = FrozenFile(path, path, is_read=False).manifest
         except (DSMError, OSError):
@@ -51,7 +59,7 @@ class Outputs:
         for place, _ in manifest["places"]:  # the project may have moved since that build
             relative = os.path.relpath(place, manifest["directory"])
             source = os.path.normpath(os.path.join(os.path.dirname(path), relative))
-            if own_names and root and _is_below(manifest["directory"], place):
+            if is_beside and root and _is_below(manifest["directory"], place):
                 return True
             if self._is_shared_source(source, root):
                 return True

@@ -17,12 +17,12 @@ _SKIPPED_ERRORS = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES, errno.
 _SKIPPED_FOLDERS = "__pycache__", WORK_FOLDER
 
 
-def walk_files(root: str, location: str) -> Iterator[tuple[str, str, os.stat_result]]:
+def walk_files(root: str, outputs: Outputs) -> Iterator[tuple[str, str, os.stat_result]]:
     """Yield the relative folder with its slash, the name and the status of each regular file.
 
-    Symbolic links are followed. `location` is the frozen file.
+    Symbolic links are followed. The outputs beside the frozen file are left out.
     """
-    outputs, refreshed = Outputs(location), set[str]()
+    refreshed: set[str] = set()
     pending = [("", [identify(os.stat(root))])]
     while pending:
         folder, ancestors = pending.pop()

@@ -13,14 +13,17 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator, Sequence
 
 from dsm_native._frozen.file_format import hash_file, open_regular, read_status
 from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import hash_bytes
+from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
 # The hash and the stamp are None if the content is unknown.
 Record = tuple[str, int, int | None, tuple[int, ...] | None]
+_Entry = tuple[str, str, os.stat_result, int]
 
 _TICK_S = 0.025  # Linux takes the times of files from a clock with a tick of up to 10 ms
 _COARSE_TICK_S = 2.025  # of file systems that store whole seconds
@@ -78,17 +81,36 @@ class Source:
         return _TICK_S if self.changed_ns % 10**9 else _COARSE_TICK_S
 
 
+def _list_inputs(root: str, location: str, records: Sequence[Record]) -> Iterator[_Entry]:
+    """Yield the files below a directory with their hashes, and leave out the outputs.
+
+    Reading many frozen files is slow. If a record has the stamp of all files, none is an output.
+    """
+    from dsm_native._frozen.source_outputs import Outputs
+    from dsm_native._frozen.source_trees import walk_files
+
+    outputs, stamp, frozen = Outputs(location), 0, []
+    for folder, name, status in walk_files(root, outputs):
+        stamp ^= (code := hash_fields(folder + name, status.st_size, *_get_stamp(status)))
+        if name.endswith(".frozen"):
+            frozen.append((folder, name, status, code))
+        else:
+            yield folder, name, status, code
+    is_recorded = bool(frozen) and any(record[3] == (stamp,) for record in records)
+    for entry in frozen:
+        if is_recorded or not outputs.is_derived(os.path.join(root, *entry[:2]), root):
+            yield entry
+
+
 class _Directory(Source):
     """The state of all files below a directory. They have one record."""
 
-    def __init__(self, path: str, location: str) -> None:
-        from dsm_native._frozen.source_trees import walk_files
-
+    def __init__(self, path: str, location: str, records: Sequence[Record]) -> None:
         self.path, self.name, self.length, self.changed_ns = path, ".", 0, 0
         files, stamp = [], 0
-        for folder, name, status in walk_files(path, location):
+        for folder, name, status, code in _list_inputs(path, location, records):
             files.append((name, folder))
-            stamp ^= hash_fields(folder + name, status.st_size, *_get_stamp(status))
+            stamp ^= code
             self.length += status.st_size
             self.changed_ns = max(self.changed_ns, status.st_ctime_ns)
         self._files = [folder + name for name, folder in sorted(files)]
@@ -109,28 +131,39 @@ class _Directory(Source):
         return code
 
 
-def _inspect_source(path: str, location: str, refreshed: set[str]) -> Source:
-    status = read_status(path, refreshed)
-    return _Directory(path, location) if stat.S_ISDIR(status.st_mode) else Source(path, status)
+def _inspect_source(
+    path: str, location: str, refreshed: set[str], records: Sequence[Record] = ()
+) -> Source:
+    if stat.S_ISDIR((status := read_status(path, refreshed)).st_mode):
+        return _Directory(path, location, records)
+    return Source(path, status)
 
 
-def inspect_sources(paths: list[str], location: str) -> list[Source]:
-    """Return the sources of a frozen file, in an order that stays the same if they all move."""
-    refreshed: set[str] = set()
-    sources = [_inspect_source(it, location, refreshed) for it in _omit_outputs({*paths}, location)]
+def inspect_sources(
+    paths: list[str], location: str, manifest: dict[str, Any] | None = None
+) -> list[Source]:
+    """Return the sources of a frozen file, in an order that stays the same if they all move.
+
+    What the file's `manifest` lists is known to be no output.
+    """
+    places, records = (manifest["places"], manifest["sources"]) if manifest else ((), ())
+    inputs, refreshed = {*paths}, set[str]()
+    if unknown := inputs.difference(dict(places)):
+        inputs -= _find_outputs(unknown, location)
+    sources = [_inspect_source(it, location, refreshed, records) for it in inputs]
     return sorted(sources, key=lambda it: (it.name, it.layout or 0, it.path))
 
 
-def _omit_outputs(paths: set[str], location: str) -> set[str]:
+def _find_outputs(paths: set[str], location: str) -> set[str]:
     """A glob may list what a build has written. Most names show at once that it has not."""
     name = location.rpartition("/")[2]
     endings = ".frozen", ".draft", ".stamps", ".spare", os.path.splitext(name)[1] or name
     similar = [it for it in paths if it.endswith(endings) or "/.nfs" in it or "/.frozen-" in it]
     if not similar:
-        return paths
+        return set()
     from dsm_native._frozen.source_outputs import Outputs
 
-    return paths - {*filter(Outputs(location).has_path, similar)}
+    return {*filter(Outputs(location).has_path, similar)}
 
 
 def locate_beside(location: str, suffix: str) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from processes import eventually
+from small_shm import run_in_small_shm
 
 LIBRARY = "class Price:\n    def __init__(self): self.amount = %d\n"
 APP = """
@@ -102,6 +103,24 @@ def test_process_builds_again_after_it_has_reloaded_the_module(start):
     worker = start("file")
     edit()
     assert [ask(worker), ask(worker, "reload"), ask(worker)] == ["built 1", "built 200", "200"]
+
+
+def test_first_write_in_a_container_causes_no_second_build(tmp_path):
+    """OverlayFS then copies each directory above the file, which looks like a rename."""
+    (tmp_path / "app/data").mkdir(parents=True)
+    (tmp_path / "app/main.py").write_text(
+        "import dsm_native as dsm\n"
+        "dsm.open_frozen('app/data/t', build=lambda: print('built') or [1], sources=__file__)\n"
+        "print('opened')"
+    )
+    wait_for_ticks()
+    prelude = (
+        f"cd /dev/shm && mkdir up work root && mount -t overlay none root "
+        f"-o lowerdir={tmp_path},upperdir=up,workdir=work && cd root && "
+        '"$0" -B app/main.py && "$0" -B app/main.py && cd / && umount /dev/shm/root && '
+        "chmod -R u+rwx /dev/shm/work && rm -r /dev/shm/* &&"
+    )
+    assert run_in_small_shm("", prelude=prelude).split() == ["built", "opened", "opened"]
 
 
 def test_data_that_changes_under_a_running_process_causes_no_second_build(start):

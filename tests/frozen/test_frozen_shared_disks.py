@@ -7,6 +7,7 @@ import fcntl
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -197,8 +198,12 @@ def test_work_files_are_no_sources(list_sources):
 
 
 @pytest.mark.usefixtures("locks")
-def test_work_folder_serves_every_user_of_its_directory():
-    os.chmod(".", 0o2775)
+@pytest.mark.parametrize("mode", [0o775, 0o2775])
+def test_work_folder_serves_every_user_of_its_directory(mode):
+    with suppress(OSError):
+        os.chown(".", -1, max([*os.getgroups(), 3000 * (os.geteuid() == 0)]))
+    os.chmod(".", mode)
     dsm.save_frozen("t", [1])
-    modes = [os.stat(it).st_mode & 0o7777 for it in (".frozen-work", ".frozen-work/locks")]
-    assert modes == [0o2775, 0o664]
+    files = [*map(os.stat, (".frozen-work", ".frozen-work/locks"))]
+    assert [it.st_mode & 0o7777 for it in files] == [mode, 0o664]
+    assert {it.st_gid for it in files} == {os.stat(".").st_gid}

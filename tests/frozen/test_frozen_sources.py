@@ -17,6 +17,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from processes import run
 from small_shm import run_in_small_shm
 
 import dsm_native as dsm
@@ -370,17 +371,7 @@ def test_read_only_file_serves_after_an_upgrade(monkeypatch, caplog):
 
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("stream", [None, list])
-@pytest.mark.parametrize(
-    "build",
-    [
-        list,
-        lambda: os.listdir("raw"),
-        lambda: sys.exit("no raw data"),
-        lambda: ([], np.zeros(0)),
-        lambda: [{"rows": [], "count": 0}],
-        lambda: [types.SimpleNamespace(name="corpus", rows=[])],
-    ],
-)
+@pytest.mark.parametrize("build", [list, lambda: os.listdir("raw"), lambda: ([], np.zeros(0))])
 def test_failed_or_empty_build_after_an_upgrade_leaves_the_old_file(build, stream, caplog):
     is_word_built(lambda word: [word], stream=stream)
     install(base="pass  # a comment")
@@ -390,6 +381,52 @@ def test_failed_or_empty_build_after_an_upgrade_leaves_the_old_file(build, strea
         assert words[0].text == "a"
     assert ["base.py" in message for message in caplog.messages] == [True]
     assert is_word_built(lambda word: [word], stream=stream)
+
+
+Record = types.SimpleNamespace
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_lost"),
+    [
+        ({"rows": [1], "count": 1}, {"rows": [], "count": 0}, True),
+        (([1], 1), ([], 0), True),
+        (Record(name="a", rows=[1]), Record(name="a", rows=[]), True),
+        (Record(size=1), Record(size=1, note=None, tags=[]), False),
+        ([Record(size=1)], [Record(size=1, note=None, tags=[])], False),
+        ({"a": 1, "b": 2}, {"a": 1, "b": None}, False),
+        ({"rows": [1], "errors": [2]}, {"rows": [1], "errors": []}, False),
+    ],
+)
+def test_record_counts_as_empty_only_if_it_has_lost_its_rows(old, new, is_lost):
+    options = {"sources": "data", "allow_pickle": True}
+    dsm.open_frozen("table.frozen", build=lambda: old, **options)
+    CHANGES["move"]()
+    assert dsm.open_frozen("table.frozen", build=lambda: new, **options) == [new, old][is_lost]
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_old_file_serves_after_an_exit_of_the_build_but_not_of_a_handler(has_handler):
+    is_built("data")
+    CHANGES["move"]()
+    script = f"""
+import os, signal, sys, dsm_native as dsm
+os.chdir({os.getcwd()!r})
+def build():
+    signal.raise_signal(signal.SIGTERM) if {has_handler} else sys.exit(1)
+if {has_handler}:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+print(dsm.thaw(dsm.open_frozen("table.frozen", build=build, sources="data")))
+"""
+    assert run(script).stdout == ("" if has_handler else "[1]\n")
+
+
+@pytest.mark.parametrize("list_sources", [lambda: "data", lambda: [*Path("data").glob("*.frozen")]])
+def test_check_of_a_current_file_opens_no_frozen_source(list_sources, monkeypatch):
+    dsm.save_frozen("data/shard.frozen", [1])
+    assert is_built(list_sources())
+    monkeypatch.setattr("dsm_native._frozen.source_outputs.FrozenFile", None)
+    assert not is_built(list_sources())
 
 
 def test_empty_build_replaces_data_after_an_edit_but_not_after_a_move():
