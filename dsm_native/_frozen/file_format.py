@@ -117,16 +117,23 @@ def open_regular(path: str) -> OwnedDescriptor | None:
     return OwnedDescriptor(move_above_streams(os.open(path, os.O_RDONLY | os.O_NONBLOCK)))
 
 
-def _needs_hold(path: str) -> bool:
-    """Return whether a regular file is on NFS, or would be if it existed."""
+def _open_current(location: str) -> tuple[OwnedDescriptor | None, Any]:
+    """Return the result of `open_regular`, and on NFS a hold on the file."""
     try:
-        status = os.stat(path)
-    except FileNotFoundError:
-        path = os.path.realpath(path)
-        while not os.path.exists(path):
-            path = os.path.dirname(path)
-        return is_on_nfs(path, os.stat(path).st_dev)
-    return stat.S_ISREG(status.st_mode) and is_on_nfs(path, status.st_dev)
+        if not stat.S_ISREG((status := os.stat(location)).st_mode):
+            return None, None
+        if not is_on_nfs(location, status.st_dev):
+            number = os.open(location, os.O_RDONLY | os.O_NONBLOCK)
+            return OwnedDescriptor(move_above_streams(number)), None
+    except FileNotFoundError:  # NFS also caches that a name is missing
+        folder = os.path.realpath(location)
+        while not os.path.exists(folder):
+            folder = os.path.dirname(folder)
+        if not is_on_nfs(folder, os.stat(folder).st_dev):
+            raise
+    from dsm_native._frozen.nfs_files import open_held
+
+    return open_held(location)
 
 
 class FrozenFile:
@@ -143,17 +150,14 @@ class FrozenFile:
         NewerFormatError: If a later release is needed.
     """
 
-    def __init__(self, location: str, path: str, is_read: bool = True) -> None:
-        self.location, self.path, self._hold = location, path, None
-        if is_read and _needs_hold(location):
-            from dsm_native._frozen.nfs_files import open_held
+    _hold: Any  # keeps the file's name on an NFS server
 
-            descriptor, self._hold = open_held(location)
-        elif (regular := open_regular(location)) is not None:
-            descriptor = regular
-        else:
-            raise self._refuse_foreign()
-        if not stat.S_ISREG((status := os.fstat(descriptor.number)).st_mode):
+    def __init__(self, location: str, path: str, is_read: bool = True) -> None:
+        self.location, self.path = location, path
+        descriptor, self._hold = (
+            _open_current(location) if is_read else (open_regular(location), None)
+        )
+        if descriptor is None or not stat.S_ISREG((status := os.fstat(descriptor.number)).st_mode):
             raise self._refuse_foreign()
         self._descriptor, self._length = descriptor, status.st_size
         start, self.code = self._read_header()

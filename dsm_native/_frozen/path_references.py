@@ -13,10 +13,10 @@ import sys
 
 from dsm_native._base.log import warn
 from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
-from dsm_native._native.frozen.frozen import Image
+from dsm_native._native.frozen.frozen import Image, StandIn
 from dsm_native._native.values.pickles import expect_path_views
 from dsm_native._typing import Any
-from dsm_native.exceptions import UsageError
+from dsm_native.exceptions import DSMError, UsageError
 
 RETAINED_FILES_MAX = 64  # each has a descriptor
 _COPIED_BYTES_WARNING = 1 << 20
@@ -82,10 +82,49 @@ def _open_file(location: str, code: int) -> FrozenFile:
     return file
 
 
+class _MissingView(StandIn):
+    """A view whose file this worker cannot map. Each use raises that error."""
+
+    def __init__(self, error: DSMError) -> None:
+        self._error = error
+
+    def _fail(self, *_arguments: object) -> Any:
+        raise self._error.with_traceback(None)
+
+    __len__ = __iter__ = __reversed__ = __getitem__ = __contains__ = __eq__ = __str__ = _fail
+    __add__ = __radd__ = __or__ = __ror__ = __and__ = __rand__ = __sub__ = __rsub__ = _fail
+    __hash__ = StandIn.__hash__
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not any(hasattr(kind, name) for kind in (dict, list, set)):
+            raise AttributeError(name)  # a scheduler may probe its arguments
+        return self._fail
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _MissingView, (self._error,)
+
+
 def load_image(
     location: str, code: int, allow_pickle: bool, readahead: bool, definitions: dict[str, Any]
+) -> Image | _MissingView:
+    """Unpickle a `PathReference`.
+
+    A worker of Dask or `multiprocessing.Pool` exits if it cannot unpickle a task, and its caller
+    waits forever. A child of `multiprocessing` therefore raises when the task uses the view.
+    """
+    try:
+        return _map_image(location, code, allow_pickle, readahead, definitions)
+    except DSMError as error:
+        process = sys.modules.get("multiprocessing.process")
+        if process is None or process.parent_process() is None:
+            raise
+        warn("%s", str(error), once=("missing view", location, code))
+        return _MissingView(error)
+
+
+def _map_image(
+    location: str, code: int, allow_pickle: bool, readahead: bool, definitions: dict[str, Any]
 ) -> Image:
-    """Unpickle a `PathReference`."""
     known_code, image = _retained.get(key := (location, allow_pickle, readahead), (None, None))
     if image is None or known_code != code:
         with ExplainingErrors("open", location):

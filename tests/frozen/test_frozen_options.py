@@ -94,6 +94,32 @@ def test_missing_or_changed_file_raises_in_both_processes(table, change, error):
             assert isinstance(caught.value, dsm.DSMError)
 
 
+def test_task_raises_if_only_its_worker_lacks_the_file(table):
+    words = types.SimpleNamespace(words=[*map(str, range(9999))])
+    dsm.save_frozen("words", words, attributes=True)
+    words = dsm.open_frozen("words", allow_pickle=True, by_path=True)
+    pickles = [Unpickled(it) for it in (table, words)]
+    for path in "t.frozen", "words":
+        os.unlink(path)
+    uses = len, bool, list, operator.itemgetter(0), operator.methodcaller("get", 0), str
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        for use, value in [*((it, pickles[0]) for it in uses), (count_words, pickles[1])]:
+            with pytest.raises(FileNotFoundError, match=os.getcwd()):
+                pool.apply_async(use, [value]).get(60)
+
+
+class Unpickled:
+    def __init__(self, value):
+        self.data = pickle.dumps(value)
+
+    def __reduce__(self):
+        return pickle.loads, (self.data,)
+
+
+def count_words(holder):
+    return len(holder.words)
+
+
 def test_receiver_distinguishes_two_versions_at_one_path(table):
     old = pickle.loads(pickle.dumps(table))
     dsm.save_frozen("t.frozen", [2])

@@ -111,8 +111,11 @@ def freeze_containers(list containers not None, list candidates not None, draft=
     return found, [load_attribute(owner, index) for index in range(len(owner))]
 
 
-def load_attribute(FrozenList owner not None, Py_ssize_t index):
+def load_attribute(containers not None, Py_ssize_t index):
     """Unpickle a container of an object that was frozen with its attributes."""
+    if type(containers) is not FrozenList and isinstance(containers, StandIn):
+        return containers
+    cdef FrozenList owner = containers
     item = owner[index] if 0 <= index < owner.length else None
     if not isinstance(item, View):
         fail("an attribute is not a container")

@@ -207,8 +207,14 @@ def locate_view(View view not None):
     return place, view.is_root()
 
 
-def open_view(Image image not None, uint64_t word, start, step, count, owner=None, index=0):
+class StandIn:
+    """The base class of an object that replaces an image, and each view of it."""
+
+
+def open_view(image not None, uint64_t word, start, step, count, owner=None, index=0):
     """Return the view that `locate_view` has described."""
+    if type(image) is not Image and isinstance(image, StandIn):
+        return image
     cdef View view = read(image, word)
     view.start, view.step, view.length = start, step, count
     view.owner, view.index = owner, index
