@@ -15,7 +15,7 @@ CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.imp
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
 .PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
-	test-campaigns test-guest test-pythons arm others bench microbench wheel test-wheel \
+	test-campaigns test-guest test-glibc test-pythons arm others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-programs brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release release-fixtures clean
 
@@ -130,6 +130,13 @@ test-campaigns: build $(VENV)/bench
 ## Long tests: test-guest: Run services under real systemd, Docker, Slurm and NFS in qemu (needs root)
 test-guest: build
 	GUEST_PYTHON="$(if $(filter /%,$(BIN)),,$(CURDIR)/)$(BIN)/python" $(MAKE) -k -C tests/guest
+
+# The omitted tests examine the sources, or expect the quick wake-up that a pidfd gives.
+## Long tests: test-glibc: Run the core tests on glibc 2.28 with the calls of Linux 4.18 (needs micromamba)
+test-glibc:
+	$(PYTHON) tests/old_system/run.py -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep" \
+	  --deselect tests/regions/test_key_lock.py::test_dead_holder_loses_the_lock \
+	  $(filter-out tests/style tests/mutations/%,$(CORE_TESTS)) tests/cluster/test_refused_calls.py
 
 SUPPORTED := 3.11 3.12 3.13 3.14 3.14t 3.15
 ## Packages: test-pythons: Build and test a wheel for every supported Python

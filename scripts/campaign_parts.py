@@ -107,6 +107,7 @@ def list_python_parts() -> Parts:
     parts |= split_tests("test-rest", Part("make test-rest"), 8)
     for target in ("test-releases", "memcheck", "sim", "fuzz", "others", "test-lowest"):
         parts[target] = Part(f"make {target}")
+    parts["test-glibc"] = Part("DSM_CFLAGS=-O0 make test-glibc")
     for level in ("sequential", "causal", "eventual"):
         parts[f"levels/{level}"] = Part(f"make levels LEVELS={level}")
     parts |= split_tests("test-old", Part("make test-old", rule=Rule.PER_RELEASE), 3)

@@ -63,8 +63,8 @@ def find_obstacle() -> str | None:
         return "a free-threaded build needs Python 3.14 or later"
     if sys.platform != "linux":
         return f"Linux is needed, and this is {sys.platform}; use a container or a virtual machine"
-    if read_glibc_version() < (2, 30):
-        return "glibc 2.30 or newer is needed, and musl (Alpine) does not work; use a Debian image"
+    if read_glibc_version() < (2, 28):
+        return "glibc 2.28 or newer is needed, and musl (Alpine) does not work; use a Debian image"
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC"))
     if not shutil.which(compiler[0]):
         return f"the C compiler {compiler[0]} is missing; install gcc, or name another one in CC"

@@ -18,7 +18,7 @@ NUMBERS = {  # on x86-64 and on aarch64
     "fchown": (93, 55), "fchownat": (260, 54), "sched_setaffinity": (203, 122),
     "sched_setattr": (314, 274), "sched_getattr": (315, 275), "sched_setscheduler": (144, 119),
     "setpriority": (141, 140), "setrlimit": (160, 164), "ioprio_set": (251, 30),
-    "mincore": (27, 232), "pwritev2": (328, 287),
+    "mincore": (27, 232), "pwritev2": (328, 287), "futex": (202, 98),
 }  # fmt: skip
 LOAD, JUMP_IF_EQUAL, AND, RETURN = 0x20, 0x15, 0x54, 0x06
 ALLOW, FAIL, KILL = 0x7FFF0000, 0x50000, 0x80000000
@@ -36,6 +36,13 @@ class Rule(NamedTuple):
 
 
 NO_TMPFILE = Rule("openat", errno.EOPNOTSUPP, 2, 0o20000000, 0o20000000)
+NEW_CALLS = [Rule(call, errno.ENOSYS) for call, (number, _) in NUMBERS.items() if number >= 424]
+LINUX_4_18 = (
+    *NEW_CALLS,
+    # From MADV_COLD to MADV_COLLAPSE
+    *(Rule("madvise", errno.EINVAL, 2, ALL_BITS, advice) for advice in range(20, 26)),
+    Rule("pwritev2", errno.EOPNOTSUPP, 5, 8, 8),  # RWF_NOWAIT, which pipes and sockets lack
+)
 GVISOR = (
     NO_TMPFILE,
     # MADV_REMOVE, MADV_WIPEONFORK, MADV_POPULATE_WRITE and MADV_COLLAPSE
@@ -43,7 +50,7 @@ GVISOR = (
     *(Rule("lseek", errno.EINVAL, 2, ALL_BITS, whence) for whence in (3, 4)),  # data and holes
     Rule("fallocate", errno.EOPNOTSUPP, 1, 2, 2),  # FALLOC_FL_PUNCH_HOLE
     Rule("prlimit", errno.EPERM, 1, ALL_BITS, 10),  # RLIMIT_LOCKS
-    *(Rule(call, errno.ENOSYS) for call, (number, _) in NUMBERS.items() if number >= 424),
+    *NEW_CALLS,
 )
 
 

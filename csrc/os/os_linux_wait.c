@@ -26,10 +26,6 @@
 #include "../base/copy.h"
 #include "../base/limits.h"
 
-#if defined(__GLIBC__) && __GLIBC__ == 2 && __GLIBC_MINOR__ < 30
-#error "dsm_native needs glibc 2.30 or newer, for pthread_mutex_clocklock"
-#endif
-
 #define POLLED_MAX 64
 
 _Static_assert(sizeof(pthread_mutex_t) <= DSM_OS_MUTEX_BYTES, "the mutex fits its room");
@@ -69,7 +65,37 @@ dsm_os_lock dsm_os_mutex_try(dsm_os_mutex_shm *mutex) {
 #define LOCK_UNTIL(mutex, until) pthread_mutex_clocklock(mutex, WAIT_CLOCK, until)
 #endif
 
+#if defined(__GLIBC__) && __GLIBC__ == 2 && __GLIBC_MINOR__ < 30
+#define MAY_LACK_CLOCKLOCK
+/* The loader binds this if the running glibc has it. */
+extern int pthread_mutex_clocklock(pthread_mutex_t *, clockid_t, const struct timespec *)
+    __attribute__((weak));
+
+/* pthread_mutex_timedlock would oversleep by as much as the wall clock is set back. So this sleeps
+ * on the lock word, by the kernel's protocol for robust futexes. An unlock clears FUTEX_WAITERS and
+ * wakes one thread, which must set the bit again for the others, even if it then gives up. */
+static dsm_os_lock wait_on_lock_word(dsm_os_mutex_shm *mutex, uint32_t wait_ms) {
+  dsm_atomic_u32 *word = (dsm_atomic_u32 *)(void *)&as_mutex(mutex)->__data.__lock;
+  uint64_t deadline_ns = dsm_os_monotonic_ns() + (uint64_t)wait_ms * 1000000;
+  for (;;) {
+    int result = pthread_mutex_trylock(as_mutex(mutex));
+    uint32_t seen = dsm_load_acquire_u32(word);
+    while (seen && !dsm_cas_acq_rel_u32(word, &seen, seen | FUTEX_WAITERS)) continue;
+    if (result != EBUSY) return outcome(result);
+    if (!seen) continue;
+    uint64_t now_ns = dsm_os_monotonic_ns();
+    if (now_ns >= deadline_ns) return DSM_OS_LOCK_BUSY;
+    uint64_t left_us = (deadline_ns - now_ns + 999) / 1000;
+    if (!(seen & FUTEX_OWNER_DIED))
+      dsm_os_word_wait(word, seen | FUTEX_WAITERS, left_us < INT_MAX ? (uint32_t)left_us : INT_MAX);
+  }
+}
+#endif
+
 dsm_os_lock dsm_os_mutex_wait(dsm_os_mutex_shm *mutex, uint32_t wait_ms) {
+#ifdef MAY_LACK_CLOCKLOCK
+  if (!pthread_mutex_clocklock) return wait_on_lock_word(mutex, wait_ms);
+#endif
   struct timespec until;
   clock_gettime(WAIT_CLOCK, &until);
   until.tv_nsec += (long)(wait_ms % 1000) * 1000000;
