@@ -131,7 +131,7 @@ test-campaigns: build $(VENV)/bench
 test-guest: build
 	GUEST_PYTHON="$(if $(filter /%,$(BIN)),,$(CURDIR)/)$(BIN)/python" $(MAKE) -k -C tests/guest
 
-# The omitted tests examine the sources, or expect the quick wake-up that a pidfd gives.
+# The omitted tests examine the sources, or call pidfd_open themselves.
 ## Long tests: test-glibc: Run the core tests on glibc 2.28 with the calls of Linux 4.18 (needs micromamba)
 test-glibc:
 	$(PYTHON) tests/old_system/run.py -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep" \
