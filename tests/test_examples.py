@@ -257,6 +257,7 @@ def test_measurements_are_written_by_the_script_and_only_between_its_markers(
         "parts": {
             "regions.latency": {
                 "subject": "Regions",
+                "version": "9.9",
                 "error": "exited with status 3",
                 "rows": [],
                 "comparisons": [{"what": "A call", "missing": "Ray did not run"}],
