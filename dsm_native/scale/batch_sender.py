@@ -134,7 +134,7 @@ class BatchSender:
         self._has_packed = True
         parts = self._snapshot.split(chunk, needs)
         size = sum(map(len, parts))
-        if size >= PARCEL_BYTES_MIN and (stored := self._script.store.store_argument(parts, needs)):
+        if stored := self._script.store.store_argument(parts, needs):
             parts = [pickle.dumps(Deferred(load_stored, stored), 5)]
             size = len(parts[0]) + sum(one.unreported_bytes for one in needs.parcels.values())
         return Packed(join_parts(parts), len(items), size + needs.call_bytes, needs)

@@ -20,7 +20,7 @@ from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.mp.deaths import STACK_CHARACTERS_MAX
 from dsm_native.mp.stacks import describe_call, format_stack
-from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, LISTED, TIMED
+from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALL, LISTED, TIMED
 from dsm_native.scale.dask_attempts import POLL_S, get_attempt
 from dsm_native.scale.messages import NUMBERS, Chunk, Reply, encode_failure
 from dsm_native.scale.meters import Meter
@@ -132,12 +132,13 @@ class _Batch:
             items = [[revisions, entry] for entry in entries]
         self.maps = [results := MapResults(submitter, submitter.width, wrapped=True)]
         results.finishes_retries = True  # a returned entry would get all its retries again
+        is_map = self._chunk.form.layout != CALL  # nothing sends a single call again
 
         def is_over() -> bool:
             finished = results.created - results.missing
             is_large = finished * results.result_bytes > OVERRUN_BYTES
-            is_late = self.attempt.is_leaving() or (finished > 0 and self._is_overdue())
-            return not results.missing or is_large or is_late
+            is_late = (is_map and self.attempt.is_leaving()) or (finished and self._is_overdue())
+            return bool(not results.missing or is_large or is_late)
 
         submit_all(submitter, Supply(self._function, results, items, submitter.payloads))
         self._wait_until(is_over)

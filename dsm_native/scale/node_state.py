@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 from dsm_native import attached
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import get_retained, retain
-from dsm_native._native import open_items
+from dsm_native._native import open_items, upstream
 from dsm_native._native import steady_time as time
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.regions.hidden import cached_region, versioned
@@ -36,6 +36,7 @@ from dsm_native.shipping import definitions, namespaces
 from dsm_native.shipping.namespaces import ORIGIN, SENT, Globals, Namespaces
 from dsm_native.shipping.pickling import number_of
 from dsm_native.shipping.script import MainModule
+from dsm_native.shipping.sharing import forget_types
 from dsm_native.tasks.outcomes import failure
 
 Key = tuple[int | bytes, str]  # the origin of a namespace or the token of a class, and a name
@@ -132,12 +133,11 @@ class _Loaded:
 
 
 class PoolState(Namespaces):
-    """One pool's namespaces. They never count as initialized, so all functions share them."""
+    """One pool's namespaces. Only a delivery adds to them and to the classes that it retains."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.initialized = self.is_set_up = False
-        self._has_initializer = self._is_delivering = False
+        self.is_set_up = self._has_initializer = False
         self._held: dict[Key, tuple[int, _Loaded]] = {}  # the version, and the values with it
         self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
         self._manifest, self._pickled_manifest = Manifest([], {}, {}), b""
@@ -196,13 +196,13 @@ class PoolState(Namespaces):
             stored, numbers = self._manifest.deliveries[number]
             parents = [self._load(parent) for parent in sorted(numbers)]
             try:
-                self._is_delivering = True
+                self.initialized = False
                 loaded = self._loaded[number] = _Loaded(self.load(load_stored, stored), parents)
             except Exception as error:
                 vars(error)[UNLOADED] = number
                 raise
             finally:
-                self._is_delivering = False
+                self.initialized = True
         return loaded
 
     def _bind(self, key: Key, value: Any) -> None:
@@ -241,7 +241,7 @@ class PoolState(Namespaces):
         """Bind the globals that arrive within a function, unless a manifest provides them."""
         for name, value in values.items():
             key = namespace[ORIGIN], name
-            is_bound = self._is_delivering or key in self._held or key in self._owned
+            is_bound = not self.initialized or key in self._held or key in self._owned
             if not is_bound or name not in namespace:
                 namespace[name] = namespace[SENT][name] = value
 
@@ -267,10 +267,15 @@ class PoolState(Namespaces):
         return None
 
     def clear(self) -> None:
-        """Free the globals, although a cache may still refer to one of the script's classes."""
-        for namespace in self.shared.values():
-            namespace.clear()
+        """Drop the globals, and the caches whose classes would keep them alive.
+
+        The namespaces stay whole. The initializer may have installed a function that outlasts the
+        pool, such as a filter of `logging`.
+        """
         vars(self).clear()
+        forget_types()
+        for clear_cache in upstream.find("typing:_cleanups", ()):
+            clear_cache()
 
 
 def _is_large(stored: Stored) -> bool:

@@ -10,6 +10,8 @@ therefore holds none of them, and only refers to the script's classes and top-le
   earlier delivery becomes a reference, so it keeps its identity too.
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
+- An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
+  manifest has grown GROWTHS_MAX times, the items carry new ones themselves.
 """
 
 from __future__ import annotations
@@ -44,10 +46,11 @@ from dsm_native.scale.stored_values import ValueStore, digest_parts
 from dsm_native.shipping.namespaces import ORIGIN
 from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import is_dispatcher, is_pickled_by_value, known_by_name
-from dsm_native.shipping.sharing import is_mutable, list_within
+from dsm_native.shipping.sharing import is_mutable
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
+GROWTHS_MAX = 16
 _ABSENT = object()
 _CACHED = type(cache(int))
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
@@ -84,6 +87,18 @@ class _Uses(NamedTuple):
     classes: dict[type, Callable[[Any], Any]]  # with the reducer that pickles them by value
 
 
+class _Observed(Needs):
+    """Also collects the ids of the instances that it pickles."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self.ids: set[int] = set()
+
+    def _observe(self, value: Any) -> Any:
+        self.ids.add(id(value))
+        return super()._observe(value)
+
+
 class ScriptState:
     """The entries of one pool. A `Snapshot` changes them under the lock."""
 
@@ -114,6 +129,7 @@ class Snapshot:
         self._placed: dict[Key, tuple[int, Delivery, int]] = {}
         self._classes: set[type] = set()  # results refer to them
         self._namespaces: dict[int, dict[str, Any]] = {}
+        self._growths = 0
         self.manifest = pickle.dumps(Manifest([], {}, {})), Needs(state.engine)
 
     def split(self, value: Any, needs: Needs, bytes_min: int = PARCEL_BYTES_MIN) -> Parts:
@@ -130,6 +146,8 @@ class Snapshot:
     def _reduce_part(self, uses: _Uses, value: Any, by_value: Any) -> Any:
         """Refer to top-level functions and sentinels by name, as the standard pool does."""
         place = None
+        if self._growths >= GROWTHS_MAX and self._is_temporary(value):
+            return by_value(value) if type(value) is FunctionType else None  # with private globals
         if type(value) in (FunctionType, _CACHED):
             place = _find_definition(value)
             if place and not is_pickled_by_value(str(place[0].get("__name__"))):
@@ -140,6 +158,18 @@ class Snapshot:
             return self._reduce_bare(uses, value, by_value)
         uses.names.append(place)
         return find_received, (_key_of(*place),)
+
+    def _is_temporary(self, value: Any) -> bool:
+        """Return whether the value is a class or function that neither a module nor a node has."""
+        if isinstance(value, type):
+            module = getattr(sys.modules.get(value.__module__), "__dict__", {})
+            is_known = value in self._classes or (name_class(value), CLASS) in self._state.entries
+            return not is_known and module.get(value.__name__) is not value
+        return (
+            type(value) is FunctionType
+            and value.__globals__.get("__name__") not in sys.modules
+            and _origin_of(value.__globals__) not in self._namespaces
+        )
 
     def _reduce_bare(self, uses: _Uses, value: Any, by_value: Any) -> Any:
         """Reduce a class to a reference, and a function without its globals."""
@@ -197,7 +227,7 @@ class Snapshot:
         if issubclass(type(value), CONTAINERS) and value:
             measure = partial(self._state.measured.get, key, id(value), measure, [value])
         try:
-            digest, uses = measure()
+            digest, uses, parts = measure()
         except Exception as error:
             kind = "global" if type(key[0]) is int else "class attribute"
             with contextlib.suppress(Exception):
@@ -208,23 +238,25 @@ class Snapshot:
             raise
         entry = self._state.entries.get(key)
         if entry is None or entry.digest != digest or _is_replaced(key, entry, value):
-            entry = self._state.entries[key] = _Entry(digest, value, self._find_contained(value))
+            entry = _Entry(digest, value, self._find_contained(value, parts))
+            self._state.entries[key] = entry
         contained = [(self._namespaces.get(at), name) for at, name in entry.contained]
         return _Uses(uses.names + [(at, name) for at, name in contained if at], uses.classes)
 
-    def _measure(self, value: Any) -> tuple[object, _Uses]:
-        uses, needs = _Uses([], {}), Needs(self._state.engine)
+    def _measure(self, value: Any) -> tuple[object, _Uses, set[int]]:
+        uses, needs = _Uses([], {}), _Observed(self._state.engine)
         if type(value) in _CONSTANTS and sys.getsizeof(value) < _SHORT_BYTES:
-            return repr(value), uses
+            return repr(value), uses, needs.ids
 
         def reduce(part: Any, by_value: Any) -> Any:
+            needs.ids.add(id(part))
             if isinstance(part, View):  # its reduction is final from its second use
                 needs.split(part)
             return self._reduce_bare(uses, part, by_value)
 
         if isinstance(value, View):
             needs.split(value)
-        return digest_parts(needs.split(value, extension=reduce)), uses
+        return digest_parts(needs.split(value, extension=reduce)), uses, needs.ids
 
     def _list_globals(self) -> list[tuple[dict[str, Any], str]]:
         return [
@@ -235,17 +267,15 @@ class Snapshot:
             if not name.startswith("_") or name[1:2].isalpha()  # not a notebook's `_` or `_7`
         ]
 
-    def _find_contained(self, value: Any) -> list[tuple[int, str]]:
+    def _find_contained(self, value: Any, parts: set[int]) -> list[tuple[int, str]]:
         """Return the globals that are instances within a value. They must stay the same objects."""
-        parts = {id(one) for one in list_within(value, object) if one is not value}
-        places = [one for one in self._list_globals() if parts and id(one[0].get(one[1])) in parts]
-        keys = []
-        for namespace, name in places:
-            if _has_identity(part := namespace[name]):
-                with contextlib.suppress(Exception):  # the value's pickle omits it
-                    self._measure(part)
-                    keys.append(_key_of(namespace, name))
-        return keys
+        return [
+            _key_of(namespace, name)
+            for namespace, name in (self._list_globals() if parts else ())
+            if id(part := namespace.get(name)) in parts
+            and part is not value
+            and _has_identity(part)
+        ]
 
     def _forget_namesakes(self, classes: set[type]) -> None:
         """Drop old classes of the same name, because a function may define one in each call."""
@@ -317,7 +347,7 @@ class Snapshot:
             {origin: _describe_module(one) for origin, one in self._namespaces.items()},
         )
         needs = Needs(self._state.engine, *(one.needs for one in deliveries.values()))
-        self.manifest = pickle.dumps(manifest, 5), needs
+        self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
 
 
 def _list_ancestry(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:

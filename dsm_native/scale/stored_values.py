@@ -20,6 +20,7 @@ from dsm_native.shipping.packing import Parts
 SEPARATE_MAX = 8  # more buffers share one parcel, because each costs requests and descriptors
 RECENT_MAX, RECENT_BYTES_MAX = 16, 1 << 28  # of the values whose parcels outlive their calls
 SEEN_MAX = 1024
+SAVED_BYTES_MIN = 1 << 20  # for each parcel of an argument, which costs several requests
 Digest = tuple[tuple[int, int], ...]
 
 
@@ -59,14 +60,17 @@ class ValueStore:
 
         Most arguments are used once, and a message is then faster.
         """
-        groups, size = _group_parts(parts), sum(map(len, parts))
+        if (size := sum(map(len, parts))) < SAVED_BYTES_MIN:
+            return None
+        groups = _group_parts(parts)
         digests = [digest for digest, _ in groups]
         with self._lock:
             known = [one for one in digests if one in self._seen or one in self._parcels]
             self._seen.update(dict.fromkeys(digests))
             while len(self._seen) > SEEN_MAX:
                 del self._seen[next(iter(self._seen))]
-        is_repeated = 2 * sum(length for digest in known for length, _ in digest) > size
+        saved = sum(length for digest in known for length, _ in digest)
+        is_repeated = 2 * saved > size and saved >= SAVED_BYTES_MIN * len(groups)
         return (
             self._store(parts, groups, needs) if is_repeated or size >= INLINE_BYTES_MAX else None
         )

@@ -148,5 +148,10 @@ def list_within(value: Any, kind: type | tuple[type, ...]) -> list[Any]:
 def list_within_at_exit(value: Any, kinds: tuple[type, ...]) -> list[Any]:
     """As `list_within`, but retain no class, which would prevent the finalizers of its module."""
     found = list_within(value, kinds)
-    _rule_for_hashable.cache_clear()
+    forget_types()
     return found
+
+
+def forget_types() -> None:
+    """Drop the references to the classes that earlier searches have met."""
+    _rule_for_hashable.cache_clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import os
 import signal
 import sys
@@ -18,7 +19,7 @@ import dsm_native as dsm
 from dsm_native.scale import HostsPool
 
 SCRIPT = """
-import abc, dataclasses, enum, functools, os, weakref
+import abc, dataclasses, enum, functools, logging, os, typing, weakref
 import numpy as np
 
 DATA, TABLE = np.ones(200_000), {number: [number] for number in range(20_000)}
@@ -36,7 +37,7 @@ def load(path):
     global model
     with open(path, "a") as file:
         print(os.getpid(), file=file)
-    model = Model()
+    model = typing.cast(typing.Optional[Model], Model())  # `typing` caches the class
     weakref.finalize(model, os.unlink, path)
 
 @functools.cache
@@ -52,6 +53,9 @@ class Model(abc.ABC):
     def __call__(self, _=None):
         Model.calls += 1
         return Model.calls * Model.rate, len(DATA)
+
+def add_filter():
+    logging.getLogger("filtered").addFilter(lambda record: os.getpid() > STEP)
 
 class Linear(Model):
     def describe(self):
@@ -147,6 +151,27 @@ def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, scr
     del unread
 
 
+def test_function_that_an_initializer_installs_outlasts_the_pool(pool, create_pool, script):
+    def count_states():
+        return len(sys.modules["dsm_native.scale.node_state"]._states)
+
+    with create_pool(script.add_filter) as earlier:
+        earlier.apply(int)
+    eventually(lambda: pool.apply(count_states) == 1, "the node drops the earlier pool's state")
+    assert pool.apply(eval("lambda: logging.getLogger('filtered').filter(True)", vars(script)))
+
+
+def test_input_that_creates_classes_and_namespaces_does_not_enlarge_the_pool(pool):
+    def create_item(number):
+        row = collections.namedtuple("Row", "number")(number)
+        return row, eval("lambda: offset", {"offset": number})
+
+    items = map(create_item, range(150))
+    results = pool.imap(lambda item: item[0]._replace(number=item[0].number + item[1]()), items)
+    assert [row.number for row in results] == list(range(0, 300, 2))
+    assert len(pool._session.open()[1].entries) < 300
+
+
 def test_unchanged_data_is_sent_once(pool, script):
     weights, argument = np.zeros(200_000), np.arange(200_000)
     for script.STEP in range(5):
@@ -160,6 +185,13 @@ def test_unchanged_data_is_sent_once(pool, script):
     weights[0] = script.DATA[0] = 7
     assert pool.map(partial(np.take, weights), [0]) == [7]
     assert pool.apply(eval("lambda: DATA[0]", vars(script))) == 7
+
+
+def test_items_that_repeat_smaller_arrays_get_no_parcels(pool):
+    constant = np.ones(30_000)
+    items = ((constant, np.full(10_000, number)) for number in range(5))
+    assert list(pool.imap(lambda item: item[0][0] + item[1][0], items)) == [1, 2, 3, 4, 5]
+    assert not pool._session.open()[1].store._recent
 
 
 def test_classes_that_a_loop_defines_are_not_retained(pool):
@@ -178,6 +210,13 @@ def test_global_that_a_host_cannot_unpickle_fails_only_its_calls(pool, script):
     with pytest.raises(ValueError, match="'x'"):
         pool.apply(eval("lambda: (predict(), BAD)", vars(script)))
     assert pool.apply(script.predict)[1] == 220_000
+
+
+def test_globals_that_a_pickle_omits_are_not_sent(pool, script):
+    exec("class Jit:\n def __reduce__(self): return int, ()\nJIT = Jit()", vars(script))
+    script.JIT.compiled_with = vars(script)  # as a function of numba
+    assert pool.apply(eval("lambda: JIT", vars(script))) == 0
+    assert pool.report().bytes_sent < script.DATA.nbytes
 
 
 def test_errors_name_the_host_the_function_and_the_item(create_pool):
