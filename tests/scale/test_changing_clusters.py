@@ -79,20 +79,24 @@ def test_retiring_worker_delivers_its_calls_without_a_retry(dask, create_pool, t
     assert sorted(map(int, (tmp_path / "starts").read_text().split())) == list(range(20))
 
 
-def test_single_call_that_waits_for_a_node_survives_a_retirement(dask, create_pool, tmp_path):
-    dask.new_spec["options"]["nthreads"] = 2
+def test_single_calls_that_wait_for_a_node_survive_a_retirement(
+    dask, create_pool, tmp_path, monkeypatch
+):
+    dask.new_spec["options"]["nthreads"] = 6
     dask.scale(1)
     with create_pool(retries=0) as pool:
         results = [pool.apply_async(hold, [tmp_path, 0])]
         eventually((tmp_path / "starts").exists, "the first call starts")
-        results += [pool.apply_async(hold, [tmp_path, 1])]
+        results += [pool.apply_async(hold, [tmp_path, number]) for number in range(1, 6)]
         (worker,) = dask.workers.values()
-        eventually(lambda: len(worker.plugins["dsm_attempts"].attempts) == 2, "both calls arrive")
+        eventually(lambda: len(worker.plugins["dsm_attempts"].attempts) == 6, "all calls arrive")
         close_first_worker(dask, tmp_path)
-        eventually(lambda: dask.scheduler.workers.keys() - {worker.address}, "a worker joins")
+        polls = []
+        monkeypatch.setattr(dask_attempts.Attempt, "check", lambda _: polls.append(None))
+        eventually(lambda: len(polls) >= 18, "the attempts have seen that the worker closes")
         (tmp_path / "open").touch()
-        assert [result.get(TIMEOUT_S) for result in results] == [0, 1]
-    assert (tmp_path / "starts").read_text().split() == ["0", "1"]
+        assert [result.get(TIMEOUT_S) for result in results] == list(range(6))
+    assert sorted(map(int, (tmp_path / "starts").read_text().split())) == list(range(6))
 
 
 def test_call_that_outlasts_a_retirement_never_runs_twice_without_retries(
