@@ -305,17 +305,21 @@ def test_every_published_program_is_pinned():
 
 def test_comparisons_are_grouped_by_subject_with_two_digits_and_ties():
     def create_part(subject, *times):
-        peer = {"what": "call", "peer": "peer", "peer_s": 1}
-        rows = [peer | {"ours_s": time, "ratio": time} for time in times]
+        peer = {"peer": "peer", "peer_s": 1}
+        rows = [peer | {"what": what, "ours_s": it, "ratio": it} for what, it in times]
         return {"subject": subject, "comparisons": rows}
 
-    run = [create_part("A", 2367, 0.998), create_part("B", 1.06), create_part("A", 0.0301)]
+    run = [
+        create_part("A", ("call a", 2367), ("call b", 0.998)),
+        create_part("B", ("call c", 0.5), ("call c", 1.06)),
+        create_part("A", ("call d", 0.0301)),
+    ]
     text = publish.format_comparisons({"parts": dict(enumerate(run))}, {})
     assert [line for line in text.splitlines() if line.startswith(("#", "| call"))] == [
         "### A",
-        "| call | 30 ms | peer | 1.0 s | 0.030 × |",
-        "| call | 1.0 s | peer | 1.0 s | tie |",
-        "| call | 2,400 s | peer | 1.0 s | **2,400 ×** |",
+        "| call d | 30 ms | peer | 1.0 s | 0.030 × |",
+        "| call b | 1.0 s | peer | 1.0 s | tie |",
+        "| call a | 2,400 s | peer | 1.0 s | **2,400 ×** |",
         "### B",
-        "| call | 1.1 s | peer | 1.0 s | **1.1 ×** |",
+        "| call c | 1.1 s | peer | 1.0 s | **1.1 ×**; 0.50 × for peer |",
     ]

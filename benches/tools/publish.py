@@ -401,6 +401,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "targets": format_targets,
     "first_program": partial(format_part, "programs.readme"),
     "saving": partial(format_part, "recovery.saving"),
+    "hosts": partial(format_part, "tasks.hosts_batches"),
     "frozen": format_frozen,
     "frozen_options": partial(format_part, "frozen.options"),
     "hit_ratios": format_hit_ratios,
