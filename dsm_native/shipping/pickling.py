@@ -135,7 +135,7 @@ def pickled(
     with io.BytesIO() as file:
         try:
             pickler = _Pickler(file, 5, buffer_callback=buffer_callback)
-            pickler.arrays, pickler.by_value = arrays, by_value
+            pickler.arrays, pickler.by_value, pickler.classes = arrays, by_value, set()
             pickler.extension, pickler.shared, pickler.views = extension, shared, views
             pickler.containers, pickler.tables = containers.reducers(False), tables
             pickler.dump(value)
@@ -340,6 +340,7 @@ class _Pickler(_DefinitionPickler):
     views: shared_views.Reducer | None
     containers: containers.Reducers
     tables: Any
+    classes: set[int]  # the identities of those that this pickle has sent by value so far
 
     def reducer_override(self, value: Any) -> Any:
         if self.extension and (extended := self.extension(value, self._reduce_by_value)):
@@ -359,7 +360,7 @@ class _Pickler(_DefinitionPickler):
         if isinstance(value, arrays) and (reducer := reducers().get(type(value))):
             return (self.arrays and self.arrays(value)) or reducer(value)
         reduction: Any = sys.modules.get("multiprocessing.reduction")
-        if reduction is not None:
+        if reduction is not None and not self._is_method_of_sent_class(value):
             if str(type(value).__module__).startswith("multiprocessing."):
                 inheritance.note(value)
             reducer = upstream.find(_EXTRA_REDUCERS, {}).get(type(value))
@@ -371,12 +372,20 @@ class _Pickler(_DefinitionPickler):
             reduced = self._reduce_by_value(value)
             if type(reduced) is not tuple or len(reduced) != 6 or type(value) in symbols.KINDS:
                 return reduced
+            if isinstance(value, type):
+                self.classes.add(id(value))
             if self.by_value is not None:
                 self.by_value.append(value)
             return known_by_name(value, reduced, self.tables)
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
+
+    def _is_method_of_sent_class(self, value: Any) -> bool:
+        """A class may hold its bound methods, as pydantic's do, and cannot look them up yet."""
+        if type(value) is not MethodType or getattr(value.__func__, "__module__", "") not in MAIN:
+            return False
+        return id(value.__self__) in self.classes
 
     def _reduce_by_value(self, value: Any) -> Any:
         text_files.refuse_temporary_file(value)

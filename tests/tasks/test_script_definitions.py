@@ -341,3 +341,18 @@ with dsm.Cluster(1, stripes=64) as cluster: assert cluster.submit(file).result()
     (tmp_path / "script.py").write_text(source)
     for words in (["script.py"], ["-m", "script"], ["-c", source]):
         subprocess.run([sys.executable, *words], env=environment(), cwd=tmp_path, check=True)
+
+
+def test_a_class_may_hold_its_own_bound_method():
+    """pydantic's models with a validator do."""
+    source = """
+import multiprocessing.reduction, dsm_native as dsm
+class Item:
+    @classmethod
+    def check(cls, number): return cls.__name__, number
+Item.validators = [Item.check]
+def validate(number): return Item.validators[0](number)
+with dsm.Cluster(1, stripes=64) as cluster:
+    print(cluster.map(validate, [1]), cluster.map(Item.check, [2]))
+"""
+    assert run_script(source, how="-c") == "[('Item', 1)] [('Item', 2)]"
