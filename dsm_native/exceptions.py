@@ -142,6 +142,8 @@ class WaitTimeoutError(DSMError, TimeoutError):
 class LockTimeoutError(DSMError, TimeoutError):
     """A lock was not acquired in time. Nothing was changed. The message names the holder."""
 
+    _holder_pid: int | None = None  # if the core has reported it
+
 
 class ReplicaBehindError(DSMError, TimeoutError):
     """A replica did not catch up in time. `outcome` says whether a write still takes effect.
