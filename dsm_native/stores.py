@@ -14,6 +14,7 @@ import weakref
 from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import Any
 
+from dsm_native._base.sqlite_forks import gate
 from dsm_native._base.sqlite_scan import Scan, detach_scans
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native import steady_time as time
@@ -29,6 +30,7 @@ _PLAIN = (str, int, float, bytes, type(None))
 _KINDS = 32  # key kinds are smaller than this byte, and text is larger
 _INTEGERS = range(-(1 << 63), 1 << 63)  # the range of SQLite's integers
 _RETRY_S = 0.005
+_SORTED_ROW_BYTES_MAX = 512
 _BATCH = 1000  # keys in one Redis command
 _SURROGATE = re.compile("[\ud800-\udfff]")  # lone surrogates, which SQLite's UTF-8 text cannot hold
 # Name, declared type and position in the primary key. With a type, SQLite would convert values.
@@ -76,7 +78,8 @@ class SQLite(_Store):
     writer does not block readers.
 
     A loop sees the table as it was at its start, and runs in level memory. If the process writes to
-    the file or forks during a long loop, the remaining rows are copied to a temporary file.
+    the file or forks during a long loop, the remaining rows are copied to a temporary file. A fork
+    waits up to five seconds for the calls of other threads.
 
     Args:
         path: The database file.
@@ -111,8 +114,23 @@ class SQLite(_Store):
         return self._run(statement, values)[1]
 
     def _scan(self, columns: str) -> Scan:
-        cursor = self._take_connection().execute(f"SELECT {columns} FROM {self._name} ORDER BY key")
-        return Scan(self.path, cursor, self._release)
+        with gate.get():
+            connection, query = self._take_connection(), f"SELECT {columns} FROM {self._name}"
+            cursor = None if columns == "key" else self._sort_small_rows(connection, query)
+            cursor = cursor or connection.execute(f"{query} ORDER BY key")
+            return Scan(self.path, cursor, self._release)
+
+    def _sort_small_rows(self, connection: sqlite3.Connection, query: str) -> sqlite3.Cursor | None:
+        """Sorting small rows is several times as fast as fetching each one through the index."""
+        # This fails for a table of an earlier release, which is in order, or if the disk is full.
+        with contextlib.suppress(sqlite3.OperationalError):
+            connection.execute(f"SELECT rowid FROM {self._name} LIMIT 0")
+            ((pages,),) = connection.execute("PRAGMA page_count")
+            ((page_bytes,),) = connection.execute("PRAGMA page_size")
+            ((rows,),) = connection.execute(f"SELECT count(*) FROM {self._name}")
+            if pages * page_bytes <= rows * _SORTED_ROW_BYTES_MAX:
+                return connection.execute(f"{query} ORDER BY +key")  # the sign hides the index
+        return None
 
     def _take_connection(self) -> sqlite3.Connection:
         try:
@@ -125,9 +143,10 @@ class SQLite(_Store):
 
     @contextlib.contextmanager
     def _connection(self) -> Iterator[sqlite3.Connection]:
-        with self._take_connection() as connection:  # commits or rolls back
-            yield connection
-        self._release(connection)
+        with gate.get():
+            with self._take_connection() as connection:  # commits or rolls back
+                yield connection
+            self._release(connection)
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
@@ -243,7 +262,14 @@ def _disconnect() -> None:
                 table._idle.pop().close()
 
 
-os.register_at_fork(before=_disconnect, after_in_child=_disconnect)
+def _prepare_fork() -> None:
+    gate.get().close()
+    _disconnect()
+
+
+os.register_at_fork(
+    before=_prepare_fork, after_in_parent=lambda: gate.get().open(), after_in_child=_disconnect
+)
 
 
 def _open(path: str, table: str, timeout: float) -> SQLite:

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import random
 import sqlite3
+import threading
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import psutil
 import pytest
 from children import Child
+from processes import eventually
 
 import dsm_native as dsm
-from dsm_native._base import sqlite_scan
+from dsm_native._base import sqlite_forks, sqlite_scan
 
 FORMER = "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
 
@@ -107,3 +111,54 @@ def test_write_that_interrupts_a_read_loses_no_row(store, monkeypatch):
 
     monkeypatch.setattr(sqlite_scan, "length_hint", measure)
     assert (list(store), len(store)) == (list(range(200)), 0)
+
+
+def test_loop_over_small_rows_in_random_order_reads_the_file_few_times(tmp_path):
+    keys = random.Random(1).sample(range(40_000), 40_000)
+    (store := dsm.stores.SQLite(tmp_path / "db")).update((key, f"{key:200}") for key in keys)
+    before = psutil.Process().io_counters().read_chars
+    assert list(store.items()) == [(key, f"{key:200}") for key in range(40_000)]
+    assert psutil.Process().io_counters().read_chars - before < 40_000_000
+
+
+def test_fork_waits_for_the_call_of_another_thread(store, monkeypatch):
+    def load_during_the_fork(_data):
+        is_calling.set()
+        eventually(lambda: sqlite_forks.gate.get()._forks, "a fork waits")
+        return "loaded"
+
+    def write(send):
+        store["child"] = 1
+        send(list(store))
+
+    store["parent"], is_calling = [], threading.Event()
+    monkeypatch.setattr(sqlite_forks, "WAIT_S_MAX", 60)
+    monkeypatch.setattr("dsm_native.stores.pickle", mock.Mock(loads=load_during_the_fork))
+    with ThreadPoolExecutor(1) as thread:
+        popped = thread.submit(store.popitem)
+        assert is_calling.wait(60)
+        with Child(write) as child:
+            assert (child.receive(), popped.result()) == (["child"], ("parent", "loaded"))
+
+
+def test_children_can_write_while_threads_of_the_parent_do(tmp_path, monkeypatch):
+    def read_and_write():
+        while not is_over.is_set():
+            store["parent"] = len(list(store.items()))
+
+    def write(send):
+        store[os.getpid()] = 1
+        send(os.getpid())
+
+    store, is_over, pids = dsm.stores.SQLite(tmp_path / "db", timeout=60), threading.Event(), []
+    monkeypatch.setattr(sqlite_forks, "WAIT_S_MAX", 60)
+    with ThreadPoolExecutor(1) as thread:
+        busy = thread.submit(read_and_write)
+        try:
+            for _ in range(20):
+                with Child(write) as child:
+                    pids.append(child.receive())
+        finally:
+            is_over.set()
+    busy.result()
+    assert set(store) - {"parent"} == set(pids)
