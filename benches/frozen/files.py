@@ -6,7 +6,6 @@ pickle and orjson. LMDB holds one MessagePack value per record, which msgspec de
 """
 
 import contextlib
-import importlib.util
 import os
 import pickle
 import random
@@ -19,6 +18,7 @@ from itertools import islice
 from pathlib import Path
 
 from benches import ROOT
+from benches.frozen._packages import report_missing
 from benches.harness import peak_memory
 from benches.harness.rounds import Findings, Measurement, ratio
 from benches.harness.targets import Target
@@ -159,10 +159,8 @@ def measure_jobs(folder: Path, quick: bool) -> dict[str, Measurement]:
 
 
 def measure(quick: bool) -> Findings:
-    for package in PACKAGES:
-        if importlib.util.find_spec(package) is None:
-            names = [target.name for target in TARGETS]
-            return Findings(unmeasured=dict.fromkeys(names, f"{package}: not installed"))
+    if missing := report_missing(PACKAGES, TARGETS):
+        return missing
     (ROOT / "build").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=ROOT / "build") as folder:  # /tmp may have no disk
         prepare(Path(folder), quick)

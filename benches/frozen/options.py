@@ -4,7 +4,6 @@ A cold lookup is the mean of 200 random ones in a new process, after the file ha
 cache. LMDB holds one MessagePack value per record, which msgspec decodes.
 """
 
-import importlib.util
 import os
 import random
 import subprocess
@@ -14,6 +13,7 @@ from pathlib import Path
 
 import dsm_native as dsm
 from benches import ROOT
+from benches.frozen._packages import report_missing
 from benches.frozen.files import evict
 from benches.harness.rounds import Findings, Measurement, ratio, spread
 from benches.harness.targets import Target
@@ -91,10 +91,8 @@ def count_sent_bytes(path: Path, by_path: bool) -> int:
 
 
 def measure(quick: bool) -> Findings:
-    for package in PACKAGES:
-        if importlib.util.find_spec(package) is None:
-            names = [target.name for target in TARGETS]
-            return Findings(unmeasured=dict.fromkeys(names, f"{package}: not installed"))
+    if missing := report_missing(PACKAGES, TARGETS):
+        return missing
     (ROOT / "build").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=ROOT / "build") as name:  # /tmp may have no disk
         prepare(folder := Path(name), LOOKUPS if quick else RECORDS)

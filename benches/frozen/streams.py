@@ -5,7 +5,6 @@ all stores, and encodes the values of the peers. A time runs from the start of P
 table is on the disk. Memory is the peak of what the kernel cannot reclaim.
 """
 
-import importlib.util
 import random
 import statistics
 import subprocess
@@ -16,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 
 from benches import ROOT
+from benches.frozen._packages import report_missing
 from benches.frozen.files import compare_times, evict
 from benches.frozen.options import READERS
 from benches.harness.peak_memory import MB
@@ -109,10 +109,8 @@ def measure_lookups(folder: Path, rounds: int) -> dict[str, Measurement]:
 
 
 def measure(quick: bool) -> Findings:
-    for package in PACKAGES:
-        if importlib.util.find_spec(package) is None:
-            names = [target.name for target in TARGETS]
-            return Findings(unmeasured=dict.fromkeys(names, f"{package}: not installed"))
+    if missing := report_missing(PACKAGES, TARGETS):
+        return missing
     (ROOT / "build").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=ROOT / "build") as name:  # /tmp may have no disk
         folder, rounds = Path(name), 1 if quick else ROUNDS
