@@ -10,7 +10,7 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from contextlib import suppress
 
-from dsm_native._native.arrays.files import fetch_status, read_file_system_type
+from dsm_native._native.arrays.files import OwnedDescriptor, fetch_status, read_file_system_type
 
 _OVERLAY = 0x794C7630
 # Any other type counts as shared, because the rules for those are safe everywhere.
@@ -39,17 +39,41 @@ def is_on_overlay(path: str) -> bool:
     return read_file_system_type(path, os.stat(path).st_dev) == _OVERLAY
 
 
-def has_global_locks(path: str) -> bool:
-    """Return whether the mount of a shared file is known to send `fcntl` locks to its server."""
-    device = os.stat(path).st_dev
+def _read_mount(device: int) -> tuple[bytes, list[bytes]]:
+    """Return the type and the options of a device's file system. Both are empty if unknown."""
     number = b"%d:%d" % (os.major(device), os.minor(device))
     with suppress(OSError), open("/proc/self/mountinfo", "rb") as lines:
         for line in lines:
             if line.split()[2] == number:
                 kind, *_, options = line.partition(b" - ")[2].split()
-                wanted = {b"flock"} if kind == b"lustre" else {b"local_lock=none"}
-                return not wanted.isdisjoint(options.split(b","))
-    return False
+                return kind, options.split(b",")
+    return b"", []
+
+
+def has_global_locks(path: str) -> bool:
+    """Return whether the mount of a shared file is known to send `fcntl` locks to its server."""
+    kind, options = _read_mount(os.stat(path).st_dev)
+    return (b"flock" if kind == b"lustre" else b"local_lock=none") in options
+
+
+def has_listings_with_status(device: int) -> bool:
+    """Return whether an NFS mount is known to fetch the status of the files that it lists."""
+    options = _read_mount(device)[1]
+    return bool(options) and b"nordirplus" not in options
+
+
+def drop_listing(folder: str) -> bool:
+    """Make the next listing of a directory on NFS come from the server. Return False on failure.
+
+    One request then renews the status of many files, which is much faster than one for each. Linux
+    asks for it throughout a long listing only if `stat` is called on the entries as they arrive.
+    """
+    try:
+        listing = OwnedDescriptor(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+        os.posix_fadvise(listing.number, 0, 0, os.POSIX_FADV_DONTNEED)
+    except OSError:
+        return False
+    return True
 
 
 def refresh_path(path: str, folders: set[str] | None = None) -> None:

@@ -4,18 +4,23 @@ Its empty file `locks` is never removed, so all hosts lock the same inode. A rea
 file by a read lock on a byte that follows from its inode. A lock on the frozen file itself would
 make NFS drop that file from the page cache of the whole host.
 
+Only a call with `build` creates `locks`, because a program may list a directory of files that it
+has saved. Without that file, the last writer removes the folder.
+
 Each lock belongs to an open file description, so a kill releases it. Equal bytes for two files only
 make a writer wait, or retain a replaced file for longer.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import stat
 import struct
 from contextlib import suppress
 
+from dsm_native._base.file_systems import refresh_path
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor, may_chown
 
@@ -24,6 +29,7 @@ SLOTS = 1 << 29  # of two bytes, for readers and then for writers. All offsets f
 
 _FLOCK = struct.Struct("hhqqi4x")
 _F_OFD_SETLK = 37
+_CREATE_RETRIES = 100
 
 
 def create_work_folder(folder: str) -> str:
@@ -35,6 +41,26 @@ def create_work_folder(folder: str) -> str:
     return path
 
 
+def create_work_file(folder: str, name: str, mode: int) -> int:
+    """Return the descriptor of a new file in the work folder, which other writers may remove."""
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+    for _ in range(_CREATE_RETRIES):
+        path = os.path.join(create_work_folder(folder), name)
+        try:
+            return os.open(path, flags, mode)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE):
+                raise
+        refresh_path(path)
+    return os.open(path, flags, mode)
+
+
+def remove_empty_work_folder(folder: str) -> None:
+    """Remove the work folder of a directory, unless it has `locks` or another writer's file."""
+    with suppress(OSError):
+        os.rmdir(os.path.join(folder, WORK_FOLDER))
+
+
 def _share(file: str | int, folder: os.stat_result, mode: int) -> None:
     """Give a new file a mode, and the group of a directory."""
     with suppress(OSError):  # this user may not be in that group
@@ -44,16 +70,24 @@ def _share(file: str | int, folder: os.stat_result, mode: int) -> None:
         os.chmod(file, mode)
 
 
-def open_locks(folder: str, access: int, may_create: bool) -> int:
-    """Return a new descriptor of the file `locks` for a directory."""
-    path, flags = os.path.join(folder, WORK_FOLDER, "locks"), os.O_NOFOLLOW | os.O_NONBLOCK
-    if may_create and not os.path.exists(path):
-        mode = 0o444 | (work := os.stat(create_work_folder(folder))).st_mode & 0o222
-        with suppress(FileExistsError):
-            number = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL, mode)
-            _share(number, work, mode)
+def has_locks(folder: str) -> bool:
+    """Return whether a directory has the file `locks`. The answer may come from a cache of NFS."""
+    return os.path.exists(os.path.join(folder, WORK_FOLDER, "locks"))
+
+
+def create_locks(folder: str) -> None:
+    """Create the file `locks` for a directory, if it is missing and this user may write there."""
+    if not has_locks(folder):
+        with suppress(OSError):
+            mode = 0o444 | (status := os.stat(folder)).st_mode & 0o222
+            _share(number := create_work_file(folder, "locks", mode), status, mode)
             os.close(number)
-    return move_above_streams(os.open(path, access | flags))
+
+
+def open_locks(folder: str, access: int) -> int:
+    """Return a new descriptor of the file `locks` for a directory."""
+    path = os.path.join(folder, WORK_FOLDER, "locks")
+    return move_above_streams(os.open(path, access | os.O_NOFOLLOW | os.O_NONBLOCK))
 
 
 def lock_slot(number: int, kind: int, slot: int, length: int = 1) -> None:
@@ -77,11 +111,11 @@ class Hold:
     The creator of a mapping locks both bytes of the slot, as it would in a memory file.
 
     Raises:
-        OSError: If the locks fail, or their file is missing and cannot be created.
+        OSError: If the locks fail, or their file is missing.
     """
 
     def __init__(self, folder: str, inode: int, is_creator: bool) -> None:
-        self._locks = OwnedDescriptor(open_locks(folder, os.O_RDONLY, is_creator))
+        self._locks = OwnedDescriptor(open_locks(folder, os.O_RDONLY))
         self._slot = inode % SLOTS
         lock_slot(self._locks.number, fcntl.F_RDLCK, self._slot, 1 + is_creator)
 

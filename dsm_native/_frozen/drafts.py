@@ -24,6 +24,7 @@ from dsm_native._base.file_systems import is_local, refresh_path
 from dsm_native._base.log import inform
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.threads import sleep
+from dsm_native._base.work_folders import create_locks, remove_empty_work_folder
 from dsm_native._frozen.nfs_files import Replacement, may_have_remote_readers
 from dsm_native._native.arrays.files import may_chown
 from dsm_native.exceptions import UsageError
@@ -111,7 +112,7 @@ class Draft:
 
 
 @contextlib.contextmanager
-def claim_draft(path: str) -> Iterator[Draft | None]:
+def claim_draft(path: str, is_build: bool = False) -> Iterator[Draft | None]:
     """Give the draft of a file, or wait until another writer has finished and give None.
 
     A symbolic link stays, and its target is replaced.
@@ -124,9 +125,11 @@ def claim_draft(path: str) -> Iterator[Draft | None]:
             )
     if (user := (threading.get_ident(), target)) in _open.copy().values():
         raise UsageError(f"cannot write {path!r} within its own `build`; return the value instead")
+    if (is_shared := not is_local(folder := os.path.dirname(target))) and is_build:
+        create_locks(folder)
     with contextlib.ExitStack() as stack:
         try:
-            claim = _claim_fixed if is_local(os.path.dirname(target)) else _claim_own
+            claim = _claim_own if is_shared else _claim_fixed
             draft = stack.enter_context(claim(target, user))
         except _NoLocksError:
             draft = stack.enter_context(_claim_own(target, user))
@@ -172,7 +175,7 @@ def _claim_fixed(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
 
 @contextlib.contextmanager
 def _claim_own(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
-    from dsm_native._frozen.shared_drafts import WriterLock, name_draft
+    from dsm_native._frozen.shared_drafts import WriterLock, create_draft, lock_draft
 
     lock, has_waited = _poll(lambda: WriterLock(target), target, _SHARED_PAUSE_S_MAX)
     pid, descriptor = os.getpid(), None
@@ -182,9 +185,9 @@ def _claim_own(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
         if has_waited:
             yield None
             return
-        location = name_draft(target, lock.is_global)
-        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
-        _open[descriptor := move_above_streams(os.open(location, flags, 0o666))] = user
+        descriptor, location = create_draft(target)
+        _open[descriptor] = user
+        location = lock_draft(descriptor, location)
         with contextlib.closing(Draft(descriptor, location, target)) as draft:
             yield draft
     finally:
@@ -195,6 +198,7 @@ def _claim_own(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
                     os.close(descriptor)
                 with contextlib.suppress(OSError):  # it has been published
                     os.unlink(location)
+                remove_empty_work_folder(os.path.dirname(target))
             _open.pop(-1 if lock.descriptor is None else lock.descriptor, None)
             lock.release()
 

@@ -377,7 +377,7 @@ class _Request:
         try:
             with ExplainingErrors("open", self._path):
                 try:
-                    file = FrozenFile(self._location, self._path)
+                    file = FrozenFile(self._location, self._path, may_build=True)
                 except FileNotFoundError:
                     return []
                 if change := self._find_change(file, can_build=True):
@@ -409,7 +409,8 @@ class _Request:
         with ExitStack() as stack:
             try:
                 with explaining:
-                    if (draft := stack.enter_context(claim_draft(self._location))) is None:
+                    draft = stack.enter_context(claim_draft(self._location, is_build=True))
+                    if draft is None:
                         stack.close()
                         return []
             except PermissionError as error:

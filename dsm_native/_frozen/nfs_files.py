@@ -6,6 +6,7 @@ It then renames its draft, and removes the retired files that no reader holds. A
 hold first, and then checks that the file still has its name, so that writer will see the hold.
 
 Where locks do not reach the server, a writer removes only files that were retired before it began.
+In a directory without the file `locks`, no reader has a hold, and no file is retired.
 
 Writers take *turns* for these few steps by creating a file, because their lock may not exclude
 another host. A kill leaves a retired file or a turn, and the next writer removes both.
@@ -19,12 +20,14 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from dsm_native._base.file_systems import has_global_locks, refresh_path
+from dsm_native._base.file_systems import has_global_locks, refresh_path, refresh_status
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.work_folders import (
     SLOTS,
     WORK_FOLDER,
     Hold,
+    create_locks,
+    has_locks,
     is_locked,
     open_locks,
     try_hold,
@@ -62,7 +65,7 @@ def _wait_for_turn(turn: str) -> bool:
         time.sleep(_PAUSE_S)
 
 
-def open_held(location: str) -> tuple[OwnedDescriptor, Hold | None]:
+def open_held(location: str, may_build: bool) -> tuple[OwnedDescriptor, Hold | None]:
     """Open the file that the server has at a path now."""
     hold, inode, has_waited = None, None, False
     while True:
@@ -79,13 +82,16 @@ def open_held(location: str) -> tuple[OwnedDescriptor, Hold | None]:
         descriptor = OwnedDescriptor(move_above_streams(number))
         if inode == (inode := os.fstat(descriptor.number).st_ino):
             return descriptor, hold
-        hold = try_hold(os.path.dirname(os.path.realpath(location)), inode, True)
+        folder = os.path.dirname(os.path.realpath(location))
+        if may_build:
+            create_locks(folder)
+        refresh_status(os.path.join(folder, WORK_FOLDER))
+        hold = try_hold(folder, inode, True)
 
 
 def may_have_remote_readers(folder: str) -> bool:
     """Return whether a directory is on NFS, or is one that this host exports to a reader."""
-    locks = os.path.join(folder, WORK_FOLDER, "locks")
-    return is_on_nfs(folder, os.stat(folder).st_dev) or os.path.exists(locks)
+    return is_on_nfs(folder, os.stat(folder).st_dev) or has_locks(folder)
 
 
 class Replacement:
@@ -108,6 +114,8 @@ class Replacement:
     def retire(self, path: str) -> None:
         """Give a file a second name, or else move it there."""
         refresh_path(path)
+        if not has_locks(os.path.dirname(self._target)):
+            return
         with suppress(OSError):  # there is no such file, or the work folder is not writable
             retired = f"{self._stem}.{os.stat(path).st_ino}.retired"
             self._older.pop(retired, None)
@@ -145,7 +153,7 @@ class Replacement:
     def _list_unused(self) -> list[str]:
         folder, retired = os.path.dirname(self._target), self._list_retired()
         try:
-            locks = OwnedDescriptor(open_locks(folder, os.O_RDWR, False))
+            locks = OwnedDescriptor(open_locks(folder, os.O_RDWR))
             unused = [it for it in retired if not is_locked(locks.number, retired[it] % SLOTS)]
         except OSError:
             return [*self._older]

@@ -1,7 +1,8 @@
 """The lock and the drafts of a file whose writers may not exclude each other.
 
 Each writer has a draft with a name of its own, so the lock only saves work. The name identifies the
-writer. Another one removes the draft only if that writer is certainly dead, or after a week.
+writer, and says whether all hosts can see that writer's lock on the draft. Another one removes the
+draft only if that writer is certainly dead, or after a week.
 """
 
 from __future__ import annotations
@@ -15,19 +16,23 @@ from _socket import AF_UNIX, socket
 from contextlib import suppress
 from posix import urandom
 
-from dsm_native._base.file_systems import has_global_locks, is_local
+from dsm_native._base.file_systems import has_global_locks, is_local, refresh_path
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.work_folders import (
     SLOTS,
-    create_work_folder,
+    WORK_FOLDER,
+    create_work_file,
     lock_slot,
     open_locks,
 )
 from dsm_native._frozen.nfs_files import shorten_name
 from dsm_native._frozen.sources import hash_fields
 from dsm_native._lifetime.proc import read_start
+from dsm_native._native.arrays.files import OwnedDescriptor
 
 _ABANDONED_S = 7 * 24 * 3600  # without a write. `build` may compute for days before its first.
+_UNLOCKED, _LOCKED = "0.draft", "1.draft"
+_DRAFT_SLOT = 1  # the readers of the published file lock the first one
 
 
 class WriterLock:
@@ -35,7 +40,6 @@ class WriterLock:
 
     Attributes:
         descriptor: Closing it releases the lock. It is None if no kind of lock works.
-        is_global: Whether the lock is known to exclude the writers of other hosts.
 
     Raises:
         BlockingIOError: If another writer has the lock.
@@ -45,15 +49,15 @@ class WriterLock:
         self._folder, self._name = os.path.split(target)
         self._slot = SLOTS + hash_fields(self._name) % SLOTS
         self.descriptor = None if is_local(self._folder) else self._lock_slot()
-        self.is_global = self.descriptor is not None and has_global_locks(self._folder)
         if self.descriptor is None:
             self.descriptor = self._bind_socket()
 
     def _lock_slot(self) -> int | None:
+        refresh_path(os.path.join(self._folder, WORK_FOLDER))
         # A user who cannot write still waits for a writer.
         for access, kind in (os.O_RDWR, fcntl.F_WRLCK), (os.O_RDONLY, fcntl.F_RDLCK):
             try:
-                number = open_locks(self._folder, access, True)
+                number = open_locks(self._folder, access)
             except OSError:
                 continue
             try:
@@ -92,29 +96,48 @@ class WriterLock:
             os.close(self.descriptor)
 
 
-def name_draft(target: str, has_global_lock: bool) -> str:
-    """Return a path that no other writer uses, and remove the drafts of dead writers."""
+def create_draft(target: str) -> tuple[int, str]:
+    """Return the descriptor and the path of a new draft, and remove those of dead writers."""
     folder, name = os.path.split(target)
-    if not is_local(folder) and _is_writable(folder):
-        with suppress(OSError):
-            folder = work if _is_writable(work := create_work_folder(folder)) else folder
-    start, host = f".{shorten_name(name)}.", _identify_host()
-    pattern = re.compile(rf"{re.escape(start)}(\w{{16}})-(\d+)-(\d+)-([01])\w{{8}}\.draft")
+    start, host, descriptor = f".{shorten_name(name)}.", _identify_host(), None
+    writer = f"{host}-{os.getpid()}-{read_start(os.getpid()) or 0}"
+    name = f"{start}{writer}-{urandom(4).hex()}{_UNLOCKED}"
+    if not is_local(folder) and os.access(folder, os.W_OK | os.X_OK, effective_ids=True):
+        with suppress(OSError):  # the work folder may belong to another user
+            descriptor = create_work_file(folder, name, 0o666)
+            folder = os.path.join(folder, WORK_FOLDER)
+    if descriptor is None:
+        descriptor = os.open(os.path.join(folder, name), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+    pattern = re.compile(rf"{re.escape(start)}(\w{{16}})-(\d+)-(\d+)-\w{{9}}\.draft")
     with suppress(OSError):
         for match in filter(None, map(pattern.fullmatch, os.listdir(folder))):
             with suppress(OSError):
-                if _is_abandoned(folder, match, host, has_global_lock):
+                if match[0] != name and _is_abandoned(folder, match, host):
                     os.unlink(os.path.join(folder, match[0]))
-    writer = f"{host}-{os.getpid()}-{read_start(os.getpid()) or 0}"
-    return os.path.join(folder, f"{start}{writer}-{has_global_lock:d}{urandom(4).hex()}.draft")
+    return move_above_streams(descriptor), os.path.join(folder, name)
 
 
-def _is_writable(folder: str) -> bool:
-    return os.access(folder, os.W_OK | os.X_OK, effective_ids=True)
+def lock_draft(descriptor: int, path: str) -> str:
+    """Lock a new draft if all hosts would see that. Return its path, which then says so."""
+    with suppress(OSError):
+        if has_global_locks(path):
+            lock_slot(descriptor, fcntl.F_WRLCK, _DRAFT_SLOT)
+            os.rename(path, locked := path.removesuffix(_UNLOCKED) + _LOCKED)
+            return locked
+    return path
 
 
-def _is_abandoned(folder: str, name: re.Match[str], host: str, has_global_lock: bool) -> bool:
-    if has_global_lock and name[4] == "1":
+def _has_lost_lock(path: str) -> bool:
+    if path.endswith(_LOCKED) and has_global_locks(path):
+        with suppress(OSError):
+            draft = OwnedDescriptor(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
+            lock_slot(draft.number, fcntl.F_RDLCK, _DRAFT_SLOT)
+            return True
+    return False
+
+
+def _is_abandoned(folder: str, name: re.Match[str], host: str) -> bool:
+    if _has_lost_lock(os.path.join(folder, name[0])):
         return True
     if name[1] == host:
         return read_start(int(name[2])) != int(name[3])

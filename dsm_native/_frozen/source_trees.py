@@ -7,6 +7,7 @@ import os
 import stat
 from collections.abc import Iterator
 
+from dsm_native._base.file_systems import drop_listing, has_listings_with_status
 from dsm_native._base.work_folders import WORK_FOLDER
 from dsm_native._frozen.file_format import read_status
 from dsm_native._frozen.source_outputs import Outputs, identify
@@ -23,10 +24,15 @@ def walk_files(root: str, outputs: Outputs) -> Iterator[tuple[str, str, os.stat_
     Symbolic links are followed. The outputs beside the frozen file are left out.
     """
     refreshed: set[str] = set()
+    lists_status: dict[int, bool] = {}  # by device
     pending = [("", [identify(os.stat(root))])]
     while pending:
         folder, ancestors = pending.pop()
-        for entry, status in _list_entries(os.path.join(root, folder), not folder, refreshed):
+        path, device = os.path.join(root, folder), ancestors[-1][0]
+        if device not in lists_status:
+            lists_status[device] = is_on_nfs(path, device) and has_listings_with_status(device)
+        renewed = device if lists_status[device] and drop_listing(path) else None
+        for entry, status in _list_entries(path, not folder, renewed, refreshed):
             if stat.S_ISDIR(status.st_mode):
                 if entry.name not in _SKIPPED_FOLDERS and identify(status) not in ancestors:
                     pending.append((f"{folder}{entry.name}/", [*ancestors, identify(status)]))
@@ -37,8 +43,9 @@ def walk_files(root: str, outputs: Outputs) -> Iterator[tuple[str, str, os.stat_
 
 
 def _list_entries(
-    folder: str, is_required: bool, refreshed: set[str]
+    folder: str, is_required: bool, renewed: int | None, refreshed: set[str]
 ) -> Iterator[tuple[os.DirEntry[str], os.stat_result]]:
+    """`renewed` is the directory's device if the listing itself makes each status current."""
     try:
         entries = os.scandir(folder)
     except OSError as error:
@@ -48,7 +55,8 @@ def _list_entries(
     with entries:
         for entry in entries:
             try:
-                if is_on_nfs(entry.path, (status := entry.stat()).st_dev):
+                is_current = (status := entry.stat()).st_dev == renewed and not entry.is_symlink()
+                if not is_current and is_on_nfs(entry.path, status.st_dev):
                     status = read_status(entry.path, refreshed)
                 yield entry, status
             except OSError as error:

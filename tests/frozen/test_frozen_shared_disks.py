@@ -16,7 +16,7 @@ from processes import eventually, started
 import dsm_native as dsm
 import dsm_native.mp
 from dsm_native._base import work_folders
-from dsm_native._frozen import drafts, file_format, nfs_files, shared_drafts, sources
+from dsm_native._frozen import drafts, file_format, images, nfs_files, shared_drafts, sources
 
 
 def refuse(*_arguments):
@@ -43,7 +43,7 @@ def locks(request, monkeypatch):
 
 
 def list_work():
-    return sorted(it.suffix for it in Path(".frozen-work").iterdir() if it.suffix)
+    return sorted(it.suffix for it in Path().glob(".frozen-work/*") if it.suffix)
 
 
 def check_one_build(caplog):
@@ -111,13 +111,49 @@ def test_draft_of_a_killed_writer_is_removed():
 
 def test_draft_of_another_host_stays_unless_a_lock_or_its_age_shows_it_is_abandoned(locks):
     work = Path(work_folders.create_work_folder("."))
-    names = {it: work / f".t.{'0' * 16}-1-1-{it}0000000.draft" for it in ("1l", "0u", "0o")}
+    kinds = {"live": 1, "dead": 1, "lazy": 0, "aged": 0}
+    names = {it: work / f".t.{'0' * 16}-1-1-{it}0000{flag}.draft" for it, flag in kinds.items()}
     for path in names.values():
         path.touch()
-    os.utime(names["0o"], (0, 0))
-    dsm.save_frozen("t", [1])
+    os.utime(names["aged"], (0, 0))
+    with open(names["live"], "w") as live:
+        if locks == "global":
+            work_folders.lock_slot(live.fileno(), fcntl.F_WRLCK, shared_drafts._DRAFT_SLOT)
+        dsm.save_frozen("t", [1])
     left = [name for name, path in names.items() if path.exists()]
-    assert left == (["0u"] if locks == "global" else ["1l", "0u"])
+    assert left == (["live", "lazy"] if locks == "global" else ["live", "dead", "lazy"])
+
+
+@pytest.mark.parametrize("locks", ["global"], indirect=True)
+def test_writer_on_another_host_sees_the_lock_on_a_draft(locks):
+    with drafts.claim_draft("t") as draft:
+        is_lost = shared_drafts._has_lost_lock(draft.path)
+        os.link(draft.path, copy := os.path.basename(draft.path))
+    assert (is_lost, shared_drafts._has_lost_lock(copy)) == (False, True)
+
+
+@pytest.mark.usefixtures("locks")
+def test_saving_and_reading_leave_only_the_files():
+    def save(name):
+        for _ in range(10):
+            dsm.save_frozen(name, [name])
+        return dsm.open_frozen(name)
+
+    with ThreadPoolExecutor(4) as threads:
+        tables = [*threads.map(save, "abca")]
+    assert (tables, sorted(os.listdir())) == ([["a"], ["b"], ["c"], ["a"]], ["a", "b", "c"])
+
+
+@pytest.mark.parametrize("locks", ["global"], indirect=True)
+def test_reader_with_a_build_holds_a_file_that_it_has_not_built(locks):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(drafts, "create_locks", lambda _: None)
+        patch.setattr(nfs_files, "create_locks", lambda _: None)
+        dsm.open_frozen("t", build=lambda: [bytes(9999)])
+    assert os.listdir() == ["t"]
+    table = dsm.open_frozen("t", build=list)
+    dsm.save_frozen("t", [2])
+    assert (table, list_work()) == ([bytes(9999)], [".retired"])
 
 
 def test_source_that_another_host_replaces_during_a_read_is_read_again(monkeypatch):
@@ -158,6 +194,7 @@ def test_child_holds_a_file_that_its_parent_has_dropped(locks):
     names = {"table": dsm.open_frozen("t", build=lambda: [bytes(9999)]), "theirs": theirs}
     (child := context.Process(target=exec, args=(script, names))).start()
     names.clear()
+    images._inherited.clear()  # it may refer to the file for as long as `child` exists
     ours.recv()
     dsm.save_frozen("t", [2])
     retired = list_work()
@@ -169,6 +206,7 @@ def test_child_holds_a_file_that_its_parent_has_dropped(locks):
 
 def test_writer_on_the_server_itself_respects_the_holds_of_clients():
     dsm.save_frozen("t", [1])
+    work_folders.create_locks(os.getcwd())
     hold = work_folders.Hold(os.getcwd(), os.stat("t").st_ino, True)
     dsm.save_frozen("t", [2])
     assert list_work() == [".retired"]
@@ -203,7 +241,7 @@ def test_work_folder_serves_every_user_of_its_directory(mode):
     with suppress(OSError):
         os.chown(".", -1, max([*os.getgroups(), 3000 * (os.geteuid() == 0)]))
     os.chmod(".", mode)
-    dsm.save_frozen("t", [1])
+    dsm.open_frozen("t", build=lambda: [1])
     files = [*map(os.stat, (".frozen-work", ".frozen-work/locks"))]
     assert [it.st_mode & 0o7777 for it in files] == [mode, 0o664]
     assert {it.st_gid for it in files} == {os.stat(".").st_gid}

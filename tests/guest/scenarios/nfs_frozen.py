@@ -129,6 +129,44 @@ def check_changes_of_another_host(one, two):
         assert pickle.loads(pickle.dumps(view).replace(b"/two/", b"/one/")) == [text]
 
 
+def count_requests(folder):
+    mount = Path("/proc/self/mountstats").read_text().partition(f" on {folder.parent} ")[2]
+    rows = mount.partition("per-op statistics")[2].partition("\ndevice")[0].split("\n")
+    return sum(int(row.split()[1]) for row in rows if ":" in row)
+
+
+def check_edits_in_a_large_directory(one, two):
+    def count_builds():
+        dsm.open_frozen(one / "t", build=lambda: [builds.append(1)], sources=one / "data")
+        return len(builds)
+
+    builds, names = [], [f"{number:04}-{'x' * 80}" for number in range(700)]
+    (data := Path("/srv/nfs", one.name, "data")).mkdir()
+    for name in names:
+        (data / name).write_text("a")
+    assert count_builds() == 1
+    listed = os.listdir(one / "data")
+    for expected, name in enumerate([listed[0], listed[400], listed[-1]], 2):
+        before = count_requests(one)
+        assert count_builds() == expected - 1
+        assert count_requests(one) - before < len(names) / 5, count_requests(one) - before
+        (two / "data" / name).write_text("b")
+        assert count_builds() == expected
+
+
+def check_saved_files_stand_alone(one, two):
+    def save(folder):
+        barrier.wait()
+        for name in "abcabc":
+            dsm.save_frozen(folder / name, [name])
+
+    barrier = multiprocessing.Barrier(4)
+    finish(*[start(save, folder) for folder in (one, two) * 2])
+    dsm.save_frozen(one / "a", ["a"])
+    assert [dsm.open_frozen(it)[0] for it in sorted(two.iterdir())] == ["a", "b", "c"]
+    assert sorted(os.listdir(one)) == ["a", "b", "c"], os.listdir(one)
+
+
 def check_page_cache(one, two):
     def count_read_bytes():
         mount = Path("/proc/self/mountstats").read_text().partition(f" on {one.parent} ")[2]
@@ -159,7 +197,8 @@ if locks == "failing":
     fcntl.fcntl = fcntl.flock = refuse_lock
 dsm.save_frozen(Path(tempfile.mkdtemp(), "imports"), create_table())
 CHECKS = "twelve_starters killed_builder build_under_a_reader changes_of_another_host page_cache"
-for name in sys.argv[3:] or [*CHECKS.split(), "own_outputs"]:
+CHECKS += " own_outputs saved_files_stand_alone edits_in_a_large_directory"
+for name in sys.argv[3:] or CHECKS.split():
     project = os.path.basename(tempfile.mkdtemp(dir=mounts / "one"))
     globals()[f"check_{name}"](mounts / "one" / project, mounts / "two" / project)
     print("ok:", name.replace("_", " "), flush=True)
