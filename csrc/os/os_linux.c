@@ -10,6 +10,7 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -276,15 +277,27 @@ static bool needs_space(const dsm_os_segment *segment, uint64_t offset, uint64_t
   return hole < (off_t)(offset + bytes);
 }
 
+/* Before Linux 6.11, any signal makes tmpfs undo the whole call. Under a periodic timer, such as a
+ * profiler's, a long range would thus never be finished. */
+static int allocate_range(int descriptor, uint64_t offset, uint64_t bytes) {
+  int result = posix_fallocate(descriptor, (off_t)offset, (off_t)bytes);
+  if (result != EINTR) return result;
+  sigset_t all, before;
+  sigfillset(&all);
+  pthread_sigmask(SIG_SETMASK, &all, &before);
+  do result = posix_fallocate(descriptor, (off_t)offset, (off_t)bytes);
+  while (result == EINTR); /* the process was stopped */
+  pthread_sigmask(SIG_SETMASK, &before, NULL);
+  return result;
+}
+
 dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
   if (offset > segment->bytes || bytes > segment->bytes - offset) return DSM_USAGE;
   struct stat info;
   if (!ours(segment, &info)) return DSM_OS;
   if (!has_space(segment->handle, bytes) && needs_space(segment, offset, bytes))
     return DSM_STORE_FULL;
-  int result;
-  do result = posix_fallocate(segment->handle, (off_t)offset, (off_t)bytes);
-  while (result == EINTR);
+  int result = allocate_range(segment->handle, offset, bytes);
   if (result == 0) return DSM_OK;
   errno = result;
   return result == ENOSPC || result == ENOMEM || result == EFBIG ? DSM_STORE_FULL

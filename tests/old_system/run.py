@@ -23,6 +23,8 @@ SYSROOT = PREFIX / "x86_64-conda-linux-gnu/sysroot"
 NEW_PYTHON = PREFIX / "bin/python3.11"
 OLD_PYTHON = PREFIX / "bin/python-old-glibc"
 COMPILER = ["gcc", f"--sysroot={SYSROOT}", f"-B{SYSROOT}/usr/lib64", f"-L{SYSROOT}/lib64"]
+CORE_LIBRARY = "build/objects-cpython-311/libdsm_core.a"
+LIBRARIES = ["-pthread", "-lrt", "-ldl"]
 CONDA_PACKAGES = ["sysroot_linux-64=2.28", "python=3.11", "pip", "patchelf", "libstdcxx"]
 NEW_FUNCTIONS = ["pthread_mutex_clocklock", "sem_clockwait"]
 CHECK_WAITS = """
@@ -83,10 +85,16 @@ def check_symbols() -> None:
 
 
 def check_waits() -> None:
-    sources = ["tests/old_system/waits.c", "build/objects-cpython-311/libdsm_core.a"]
-    run(*COMPILER, "-shared", "-fPIC", *sources, "-o", "build/waits.so", "-pthread", "-lrt", "-ldl")
+    sources = ["tests/old_system/waits.c", CORE_LIBRARY]
+    run(*COMPILER, "-shared", "-fPIC", *sources, "-o", "build/waits.so", *LIBRARIES)
     for python, has_calls in ((OLD_PYTHON, "0"), (NEW_PYTHON, "1")):
         run(python, "-c", CHECK_WAITS, has_calls, timeout=120, PYTHONPATH="tests")
+
+
+def check_interrupts() -> None:
+    sources = ["tests/old_system/interrupts.c", CORE_LIBRARY]
+    run(*COMPILER, *sources, "-Wl,--wrap=posix_fallocate", "-o", "build/interrupts", *LIBRARIES)
+    run("build/interrupts", timeout=120)
 
 
 def main(arguments: list[str]) -> None:
@@ -95,6 +103,7 @@ def main(arguments: list[str]) -> None:
     build()
     check_symbols()
     check_waits()
+    check_interrupts()
     seccomp = runpy.run_path(str(ROOT / "tests/seccomp.py"))
     seccomp["refuse"](*seccomp["LINUX_4_18"])
     # Git must not take the copy for a folder of the checkout.
