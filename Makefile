@@ -137,7 +137,9 @@ test-glibc:
 	$(PYTHON) tests/old_system/run.py -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep" \
 	  --deselect tests/regions/test_key_lock.py::test_dead_holder_loses_the_lock \
 	  --deselect tests/cache/test_cache.py::test_death_of_a_loader_is_detected_in_a_cluster_without_nodes \
-	  $(filter-out tests/style tests/mutations/%,$(CORE_TESTS)) tests/cluster/test_refused_calls.py
+	  $(filter-out tests/style tests/mutations/%,$(CORE_TESTS)) tests/cluster/test_refused_calls.py \
+	  tests/nodes/test_restart_rule.py::test_subprocess_finishes_its_input_after_an_orderly_exit \
+	  tests/nodes/test_restart_rule.py::test_deputy_that_has_just_replied_completes_its_files
 
 SUPPORTED := 3.11 3.12 3.13 3.14 3.14t 3.15
 ## Packages: test-pythons: Build and test a wheel for every supported Python

@@ -22,7 +22,8 @@ from pathlib import Path
 import psutil
 
 from dsm_native._base import stale_segments
-from dsm_native._native.waiting import pidfd_open
+from dsm_native._native.waiting import pidfd_open, process_alive
+from dsm_native.nodes.status import identify_process
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
@@ -119,10 +120,14 @@ def stop(*pids: int) -> None:
 def await_exit(*pids: int) -> None:
     """Wait until the processes have exited. `node_pids` omits them while they still hold locks."""
     for pid in pids:
-        with suppress(ProcessLookupError), open(pidfd_open(pid), "rb", 0) as process:
-            poll = select.poll()
-            poll.register(process, select.POLLIN)
-            assert poll.poll(TIMEOUT_S * 1000), f"process {pid} does not exit"
+        try:
+            with open(pidfd_open(pid), "rb", 0) as process:
+                poll = select.poll()
+                poll.register(process, select.POLLIN)
+                assert poll.poll(TIMEOUT_S * 1000), f"process {pid} does not exit"
+        except OSError:  # it is gone, or the kernel has no pidfd_open
+            identity = identify_process(pid)
+            eventually(lambda one=identity: not process_alive(*one), f"process {pid} exits")
 
 
 def kill_nodes(name: str) -> None:

@@ -11,6 +11,7 @@ import contextlib
 import fcntl
 import os
 import signal
+from collections.abc import Iterator
 
 from dsm_native._base.threads import unpatched
 from dsm_native._lifetime import limits
@@ -45,6 +46,20 @@ def kill_on_close(ends: list[int], target: int) -> None:
             fcntl.fcntl(end, fcntl.F_SETOWN, target)
 
 
+@contextlib.contextmanager
+def inherit_descriptors(descriptors: list[int]) -> Iterator[list[tuple[int, int, int]]]:
+    """Yield the actions of `posix_spawn` that pass descriptors under their own numbers."""
+    # Before glibc 2.29, a descriptor that is duplicated onto itself is still closed by exec.
+    copies: dict[int, int] = {}
+    try:
+        for descriptor in descriptors:
+            copies[descriptor] = os.dup(descriptor)
+        yield [(os.POSIX_SPAWN_DUP2, copy, descriptor) for descriptor, copy in copies.items()]
+    finally:
+        for copy in copies.values():
+            os.close(copy)
+
+
 def grant_grace_period() -> None:
     """Before an orderly exit, postpone the kill until the subprocesses have had time to finish.
 
@@ -62,14 +77,15 @@ def grant_grace_period() -> None:
     with contextlib.suppress(OSError):
         if not strays:  # this raises if the group has no child of this process
             os.waitid(os.P_PGID, os.getpid(), os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        actions = [(os.POSIX_SPAWN_DUP2, os.pipe()[0], 0)]
-        actions += [(os.POSIX_SPAWN_DUP2, end, end) for end in _ends]
+        stdin = os.POSIX_SPAWN_DUP2, os.pipe()[0], 0
         reader = served().process if is_captured(2) else 0
         script = os.path.join(os.path.dirname(__file__), "grace.py")
         arguments = limits.SUBPROCESS_S, limits.FILTER_IDLE_S, reader, *strays
         words = [interpreter(), "-ISB", script, *map(str, arguments)]
         try:
-            unpatched("os", "posix_spawn")(words[0], words, os.environ, file_actions=actions)
+            with inherit_descriptors(_ends) as actions:
+                spawn = unpatched("os", "posix_spawn")
+                spawn(words[0], words, os.environ, file_actions=[stdin, *actions])
         except OSError:  # cancel the kill, which would cut their output short
             for end in _ends:
                 fcntl.fcntl(end, fcntl.F_SETFL, 0)

@@ -43,7 +43,7 @@ from dsm_native.nodes import launch
 from dsm_native.nodes.open_files import warn_if_incomplete
 from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.strays import kill_strays
-from dsm_native.nodes.subprocesses import bind_subprocesses, kill_on_close
+from dsm_native.nodes.subprocesses import bind_subprocesses, inherit_descriptors, kill_on_close
 from dsm_native.tasks.nesting import ORPHAN_GRACE_S, Run, Subtasks
 
 POLL_S = 0.02  # between checks of the attempt
@@ -163,8 +163,8 @@ def _start(endpoint: WorkerEndpoint, main: Main, descriptor: int) -> int:
     if _is_spawned():
         words = [*launch.command(), name, str(node), f"deputy:{descriptor}"]
         variables = {**os.environ, "PYTHONPATH": launch.python_path(launch.module_path())}
-        inherit = [(os.POSIX_SPAWN_DUP2, descriptor, descriptor)]
-        return os.posix_spawn(words[0], words, variables, file_actions=inherit, setpgroup=0)
+        with inherit_descriptors([descriptor]) as actions:
+            return os.posix_spawn(words[0], words, variables, file_actions=actions, setpgroup=0)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):  # or the fork would write the buffer again
             stream.flush()
