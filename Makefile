@@ -11,7 +11,7 @@ PYTEST = $(BIN)/python -m pytest -q -rsfE -n $(WORKERS) --dist worksteal -m "not
 # These tests must run alone.
 SWEEP = $(BIN)/python -m pytest -q -rsfE -m sweep $(or $(1),$$(grep -rl --include="test_*.py" mark.sweep tests))
 # The kill tests single-step the library of the package itself.
-CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag)')/libdsm_core.a
+CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag + sys.abiflags)')/libdsm_core.a
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
 .PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \

@@ -131,7 +131,9 @@ class SourceDistribution(sdist):
 class Build(build_ext):
     def finalize_options(self) -> None:
         super().finalize_options()
-        self.build_temp = f"build/objects-{sys.implementation.cache_tag}"
+        # A free-threaded Python has the same cache tag, but another ABI.
+        abi = sys.implementation.cache_tag + getattr(sys, "abiflags", "")
+        self.build_temp = f"build/objects-{abi}"
 
     def run(self) -> None:
         MACHINE["check_requirements"]()  # only now: lock tools read the metadata on any system
