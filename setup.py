@@ -66,6 +66,7 @@ GCC_HOT_FLAGS = ["--param=max-inline-insns-single=1000"]
 SLOW_PASSES = ["schedule-insns2", "gcse", "gcse-after-reload", "rerun-cse-after-loop", "dse"]
 SLOW_PASSES += ["tree-pta", "tree-partial-pre", "code-hoisting", "split-paths"]
 SLOW_PASSES += ["ipa-modref", "ipa-icf"]
+GCC_11_FLAGS = ["-fno-ipa-modref"]  # RHEL 8 has gcc 8, which still gets the other flags
 GCC_BINDING_FLAGS = [*(f"-fno-{name}" for name in SLOW_PASSES), "-fira-region=one"]
 GCC_BINDING_FLAGS += [] if IN_PLACE else ["-ftrack-macro-expansion=0"]  # it only serves messages
 # These bindings only set up or inspect a cluster. -Og takes two thirds of the time of -O1.
@@ -142,7 +143,9 @@ class Build(build_ext):
     def build_extensions(self) -> None:
         processors = MACHINE["count_compilers"]()
         print(f"compiling the core and its bindings on {processors} CPUs: a minute or two")
-        self.is_gcc = accepts_flags(self.compiler.compiler_so, GCC_BINDING_FLAGS)
+        compiler = self.compiler.compiler_so
+        self.unknown_flags = [] if accepts_flags(compiler, GCC_11_FLAGS) else GCC_11_FLAGS
+        self.is_gcc = accepts_flags(compiler, self.omit_unknown(GCC_BINDING_FLAGS))
         sources = [source for extension in self.extensions for source in extension.sources]
         pool = ThreadPoolExecutor(processors)
         try:
@@ -161,9 +164,12 @@ class Build(build_ext):
                 libraries=["pthread", "rt", "m"],
             )
 
+    def omit_unknown(self, flags: list[str]) -> list[str]:
+        return [flag for flag in flags if flag not in self.unknown_flags]
+
     def compile_source(self, source: str) -> str:
         (target,) = self.compiler.object_filenames([source], output_dir=self.build_temp)
-        flags = ["-Icsrc", *choose_flags(source, self.is_gcc), *USER_FLAGS]
+        flags = ["-Icsrc", *self.omit_unknown(choose_flags(source, self.is_gcc)), *USER_FLAGS]
         command, record = repr([*self.compiler.compiler_so, *flags]), Path(f"{target}.command")
         is_same = record.exists() and record.read_text() == command
         if not (is_same and current(target, f"{target}.d")):

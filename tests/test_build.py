@@ -14,7 +14,7 @@ from setuptools import Distribution, Extension
 
 class Build(runpy.run_path("setup.py")["Build"]):
     def build_extensions(self):
-        self.build_temp, self.is_gcc = sys.argv[1], False
+        self.build_temp, self.is_gcc, self.unknown_flags = sys.argv[1], False, []
         self.compile_source(f"{sys.argv[1]}/word.c")
 
 build = Build(Distribution({"ext_modules": [Extension("word", [])]}))
