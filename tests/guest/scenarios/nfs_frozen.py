@@ -81,7 +81,8 @@ def check_killed_builder(one, two):
     builder.kill()
     builder.join()
     finish(waiter, start(open_table, two, create_table))
-    assert list_work(one) == [], list_work(one)
+    # Without locks, both hosts may publish a file.
+    assert list_work(one) in ([], [".retired"] * (locks != "lock")), list_work(one)
 
 
 def check_build_under_a_reader(one, two):
