@@ -135,7 +135,7 @@ def pickled(
     with io.BytesIO() as file:
         try:
             pickler = _Pickler(file, 5, buffer_callback=buffer_callback)
-            pickler.arrays, pickler.by_value, pickler.classes = arrays, by_value, set()
+            pickler.arrays, pickler.by_value, pickler.unfinished = arrays, by_value, set()
             pickler.extension, pickler.shared, pickler.views = extension, shared, views
             pickler.containers, pickler.tables = containers.reducers(False), tables
             pickler.dump(value)
@@ -327,6 +327,17 @@ class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return deferred.reduce_with_annotations(super().reducer_override, value)
 
 
+class _ReportingInt:
+    """Is pickled as an int, and calls `report` at that moment."""
+
+    def __init__(self, number: int, report: Callable[[], None]) -> None:
+        self._number, self._report = number, report
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._report()
+        return int, (self._number,)
+
+
 class _Pickler(_DefinitionPickler):
     """Also has the reducers of arrays, and those of `multiprocessing` for connections and sockets.
 
@@ -340,7 +351,7 @@ class _Pickler(_DefinitionPickler):
     views: shared_views.Reducer | None
     containers: containers.Reducers
     tables: Any
-    classes: set[int]  # the identities of those that this pickle has sent by value so far
+    unfinished: set[int]  # the identities of the classes whose attributes are being pickled
 
     def reducer_override(self, value: Any) -> Any:
         if self.extension and (extended := self.extension(value, self._reduce_by_value)):
@@ -360,7 +371,7 @@ class _Pickler(_DefinitionPickler):
         if isinstance(value, arrays) and (reducer := reducers().get(type(value))):
             return (self.arrays and self.arrays(value)) or reducer(value)
         reduction: Any = sys.modules.get("multiprocessing.reduction")
-        if reduction is not None and not self._is_method_of_sent_class(value):
+        if reduction is not None and not self._is_method_of_unfinished_class(value):
             if str(type(value).__module__).startswith("multiprocessing."):
                 inheritance.note(value)
             reducer = upstream.find(_EXTRA_REDUCERS, {}).get(type(value))
@@ -372,20 +383,30 @@ class _Pickler(_DefinitionPickler):
             reduced = self._reduce_by_value(value)
             if type(reduced) is not tuple or len(reduced) != 6 or type(value) in symbols.KINDS:
                 return reduced
-            if isinstance(value, type):
-                self.classes.add(id(value))
             if self.by_value is not None:
                 self.by_value.append(value)
-            return known_by_name(value, reduced, self.tables)
+            reduced = known_by_name(value, reduced, self.tables)
+            return self._track_class(value, reduced) if isinstance(value, type) else reduced
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
 
-    def _is_method_of_sent_class(self, value: Any) -> bool:
-        """A class may hold its bound methods, as pydantic's do, and cannot look them up yet."""
-        if type(value) is not MethodType or getattr(value.__func__, "__module__", "") not in MAIN:
+    def _track_class(self, cls: type, reduction: Any) -> Any:
+        """Count a class as unfinished until the last item of its state is pickled."""
+        make, arguments, (*state, number), *others = reduction
+        self.unfinished.add(id(cls))
+        last = _ReportingInt(number, functools.partial(self.unfinished.discard, id(cls)))
+        return make, arguments, (*state, last), *others
+
+    def _is_method_of_unfinished_class(self, value: Any) -> bool:
+        """A class may hold its bound methods, as pydantic's do, and cannot look them up yet.
+
+        Any other method is looked up, so that it is the receiver's own and not a copy.
+        """
+        if type(value) is not MethodType or id(value.__self__) not in self.unfinished:
             return False
-        return id(value.__self__) in self.classes
+        is_own = getattr(value, "__name__", "") in vars(value.__self__)
+        return is_own or getattr(value, "__module__", "") in MAIN
 
     def _reduce_by_value(self, value: Any) -> Any:
         text_files.refuse_temporary_file(value)

@@ -356,3 +356,21 @@ with dsm.Cluster(1, stripes=64) as cluster:
     print(cluster.map(validate, [1]), cluster.map(Item.check, [2]))
 """
     assert run_script(source, how="-c") == "[('Item', 1)] [('Item', 2)]"
+
+
+def test_a_bound_class_method_in_a_result_is_the_callers_own():
+    source = """
+import dsm_native as dsm
+class Job:
+    def __init__(self): self.step = Job.scale
+    @classmethod
+    def scale(cls): return SCALE
+def create():
+    import multiprocessing.reduction
+    return Job()
+SCALE = 1
+with dsm.Cluster(1, stripes=64) as cluster:
+    job, SCALE = cluster.submit(create).result(), 5
+    print(job.step == Job.scale, job.step())
+"""
+    assert run_script(source, how="-c") == "True 5"
