@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sys
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable
@@ -82,7 +81,9 @@ class CallThreads:
     def __init__(self, subject: str, timeout_s: float, error: type[DSMError]) -> None:
         self._subject, self._timeout_s, self._error = subject, timeout_s, error
         self._lock = threading.RLock()
-        self._pool: ThreadPoolExecutor | None = None
+        # Each has one thread. A larger one miscounts idle threads in Python 3.12, and adds more.
+        self._idle: list[ThreadPoolExecutor] = []
+        self._busy: dict[object, ThreadPoolExecutor] = {}
         self._lanes: WeakValueDictionary[Hashable, _Lane] = WeakValueDictionary()
         self._overdue_lane = _Lane()  # its calls have no time left, so they return at once
         self._ready: deque[_Call] = deque()  # active calls that no thread has taken yet
@@ -90,7 +91,8 @@ class CallThreads:
 
     def close(self) -> None:
         """Let the threads exit after their calls."""
-        self._pool = None  # unlike `shutdown`, this lets a later call raise its own ClosedError
+        # Unlike `shutdown`, this lets a later call raise its own ClosedError.
+        self._busy, self._idle = {}, []
 
     def has_line(self, name: Hashable) -> bool:
         """Return whether a call of that line has yet to return."""
@@ -241,15 +243,22 @@ class CallThreads:
                     self._start_worker()
 
     def _start_worker(self) -> None:
-        pool = self._pool = self._pool or ThreadPoolExecutor(sys.maxsize, "dsm awaited calls")
-        pool.submit(self._run_calls)
+        try:
+            thread = self._idle.pop()
+        except IndexError:
+            thread = ThreadPoolExecutor(1, "dsm awaited calls")
+        # A traceback may retain the worker's arguments, which must not keep its thread alive.
+        thread.submit(self._run_calls, token := object())
+        self._busy[token] = thread
         self._worker_count += 1
 
-    def _run_calls(self) -> None:
+    def _run_calls(self, token: object) -> None:
         while True:
             with self._lock:
                 if not self._ready:
                     self._worker_count -= 1
+                    with suppress(KeyError):  # `close` has dropped it
+                        self._idle.append(self._busy.pop(token))
                     return
                 call = self._ready.popleft()
                 left = call.count_seconds_left() if call.was_queued else call.limit

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -94,6 +95,25 @@ def test_cache_write_behind_a_running_writer_lets_no_other_task_run(name):
                 assert finish_at_once(cache.put_async("a", 1))
                 assert finish_at_once(cache.delete_async("a"))
                 versions.add(version_of(cluster.default, "held"))
+
+
+def test_steady_calls_start_no_more_threads_than_run_at_once():
+    threads, used, users = CallThreads("test", TIMEOUT_S, dsm.LockTimeoutError), set(), 8
+
+    def call(_):
+        used.add(threading.current_thread())
+        os.sched_yield()
+
+    async def repeat():
+        for _ in range(200):
+            await threads.run(call)
+
+    async def main():
+        await asyncio.gather(*(repeat() for _ in range(users)))
+
+    asyncio.run(main())
+    threads.close()
+    assert len(used) <= users
 
 
 def test_busy_keys_starve_no_other_call():
