@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 from dsm_native._frozen.build_files import BuildFile
 from dsm_native._frozen.copies import Sizes, find_base, import_warnings
 from dsm_native._native import containers, upstream
-from dsm_native._native.frozen.frozen import View
+from dsm_native._native.frozen.frozen import StandIn, View
+from dsm_native._native.values.pickles import call_copying
 from dsm_native.arrays.memory_files import ALIGNMENT, allocate, find_extent
 from dsm_native.arrays.shared_views import extend_process_start, set_attributes, view_read_only
 from dsm_native.exceptions import NestingTooDeepError, SystemCallError, ValueTypeError
@@ -77,6 +78,8 @@ class Splitter(pickle.Pickler):
                 arguments = numpy.asarray(value), type(value)
                 return numpy.ndarray.view, arguments, state, None, None, set_attributes
             self.arrays.append(len(self.parts))
+        elif isinstance(value, StandIn):
+            call_copying(pickle.dumps, value)  # raises its error
         elif value is _Part or not isinstance(value, type | FunctionType | View):
             canonical = prepare(value)
             return NotImplemented if canonical is value else canonical.__reduce_ex__(5)

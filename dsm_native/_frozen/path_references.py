@@ -14,7 +14,7 @@ import sys
 from dsm_native._base.log import warn
 from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
 from dsm_native._native.frozen.frozen import Image, StandIn
-from dsm_native._native.values.pickles import expect_path_views
+from dsm_native._native.values.pickles import expect_path_views, is_copying
 from dsm_native._typing import Any
 from dsm_native.exceptions import DSMError, UsageError
 
@@ -82,17 +82,34 @@ def _open_file(location: str, code: int) -> FrozenFile:
     return file
 
 
+class _Failure:
+    """An error that may be passed on, but is raised by any attempt to store it in place of data.
+
+    It is separate from its view, because the root of a value is reduced before `call_copying`.
+    """
+
+    def __init__(self, error: DSMError) -> None:
+        self.error = error
+        expect_path_views()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if is_copying():
+            raise self.error.with_traceback(None)
+        return _Failure, (self.error,)
+
+
 class _MissingView(StandIn):
     """A view whose file this worker cannot map. Each use raises that error."""
 
-    def __init__(self, error: DSMError) -> None:
-        self._error = error
+    def __init__(self, failure: _Failure) -> None:
+        self._failure = failure
 
-    def _fail(self, *_arguments: object) -> Any:
-        raise self._error.with_traceback(None)
+    def _fail(self, *_arguments: object, **_options: object) -> Any:
+        raise self._failure.error.with_traceback(None)
 
     __len__ = __iter__ = __reversed__ = __getitem__ = __contains__ = __eq__ = __str__ = _fail
     __add__ = __radd__ = __or__ = __ror__ = __and__ = __rand__ = __sub__ = __rsub__ = _fail
+    __array__ = _fail  # numpy ignores the error of `len`
     __hash__ = StandIn.__hash__
 
     def __getattr__(self, name: str) -> Any:
@@ -101,7 +118,7 @@ class _MissingView(StandIn):
         return self._fail
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _MissingView, (self._error,)
+        return _MissingView, (self._failure,)
 
 
 def load_image(
@@ -119,7 +136,7 @@ def load_image(
         if process is None or process.parent_process() is None:
             raise
         warn("%s", str(error), once=("missing view", location, code))
-        return _MissingView(error)
+        return _MissingView(_Failure(error))
 
 
 def _map_image(

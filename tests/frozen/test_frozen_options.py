@@ -101,11 +101,27 @@ def test_task_raises_if_only_its_worker_lacks_the_file(table):
     pickles = [Unpickled(it) for it in (table, words)]
     for path in "t.frozen", "words":
         os.unlink(path)
-    uses = len, bool, list, operator.itemgetter(0), operator.methodcaller("get", 0), str
+    uses = len, bool, list, operator.itemgetter(0), operator.methodcaller("get", 0), str, np.array
     with multiprocessing.get_context("fork").Pool(1) as pool:
         for use, value in [*((it, pickles[0]) for it in uses), (count_words, pickles[1])]:
             with pytest.raises(FileNotFoundError, match=os.getcwd()):
                 pool.apply_async(use, [value]).get(60)
+
+
+@pytest.mark.parametrize("wrap", [lambda it: it, lambda it: [it]])
+def test_worker_that_lacks_the_file_stores_nothing_in_its_place(table, monkeypatch, wrap):
+    data = pickle.dumps(table)
+    os.unlink("t.frozen")
+    monkeypatch.setattr(multiprocessing.process, "parent_process", object)
+    missing = pickle.loads(pickle.dumps(pickle.loads(data)))  # it can still be passed on
+    dsm.save_frozen("result", [1])
+    with pytest.raises(dsm.DSMError, match=r"t\.frozen"):
+        dsm.save_frozen("result", wrap(missing))
+    assert dsm.open_frozen("result") == [1]
+    with dsm.Cluster(1, stripes=64) as cluster:
+        with pytest.raises(dsm.DSMError, match=r"t\.frozen"):
+            cluster.default["key"] = wrap(missing)
+        assert "key" not in cluster.default
 
 
 class Unpickled:
