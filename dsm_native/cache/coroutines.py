@@ -12,7 +12,7 @@ import contextvars
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Hashable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -27,8 +27,8 @@ PAUSE_MIN_S, PAUSE_MAX_S = (0.25, 4.0) if "t" in sys.abiflags else (0.05, 0.05)
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
 _pool = PerProcess(lambda: ThreadPoolExecutor(THREADS))
-# The ends of a loop's unfinished puts of one key, or of its deletes. Each end keeps its set alive.
-_ends: WeakValueDictionary[Hashable, set[Future[None]]] = WeakValueDictionary()
+# A loop's unfinished puts of one key, or its deletes. Each of them keeps its set alive.
+_writes: WeakValueDictionary[Hashable, set[Future[int]]] = WeakValueDictionary()
 
 
 def _submit(call: Callable[[], Any]) -> Future[Any]:
@@ -46,23 +46,23 @@ async def write_beside(call: Callable[[], int], line: Hashable, deletes: bool, l
     """Delete a key after its earlier puts, even canceled ones, or put it after its earlier deletes.
 
     Raises:
-        LockTimeoutError: If those writes take more than `limit` seconds.
+        LockTimeoutError: If those writes take more than `limit` seconds. The time in the queue of
+            the threads does not count.
     """
-    loop, end = asyncio.get_running_loop(), Future[None]()
-    earlier = [*_ends.get((loop, line, not deletes), ())]
-    (ends := _ends.setdefault((loop, line, deletes), set())).add(end)
-    end.add_done_callback(ends.discard)
-    try:
-        if earlier and (await asyncio.wait(map(asyncio.wrap_future, earlier), timeout=limit))[1]:
+    loop = asyncio.get_running_loop()
+    earlier = [*_writes.get((loop, line, not deletes), ())]
+
+    def follow() -> int:  # the threads take calls in order, so each earlier one has a thread
+        if earlier and wait(earlier, min(limit, threading.TIMEOUT_MAX)).not_done:
             raise LockTimeoutError(
                 f"cannot write to a cache within {limit:g} s: an earlier awaited write of the key "
                 "is still waiting for the backing store. Nothing was changed; retry the call"
             )
-        write: Future[int] = _submit(call)
-    except BaseException:
-        end.set_result(None)
-        raise
-    write.add_done_callback(lambda _: end.set_result(None))
+        return call()
+
+    write: Future[int] = _submit(follow)
+    (writes := _writes.setdefault((loop, line, deletes), set())).add(write)
+    write.add_done_callback(writes.discard)
     return await asyncio.wrap_future(write)
 
 

@@ -404,6 +404,27 @@ def test_delete_follows_a_canceled_put_to_a_backing_store(nodeless):
     asyncio.run(main(nodeless.cache("saving", save=save, delete=stored.pop)))
 
 
+def test_delete_behind_a_queued_put_does_not_time_out_in_the_queue(nodeless, monkeypatch):
+    stored, gate = {}, threading.Event()
+
+    def save(key, value):
+        gate.wait(TIMEOUT_S)
+        stored[key] = value
+
+    async def main(cache):
+        puts = cache.put_async("a", 1), cache.put_async("b", 2)
+        writes = await start_waiting(*puts, cache.delete_async("b", timeout=0.001))
+        await asyncio.sleep(0.002)  # the loop runs any earlier timer first
+        gate.set()
+        await writes
+
+    with ThreadPoolExecutor(1) as thread:
+        pool = SimpleNamespace(get=lambda: thread)
+        monkeypatch.setattr("dsm_native.cache.coroutines._pool", pool)
+        asyncio.run(main(nodeless.cache("queued", save=save, delete=stored.pop)))
+    assert stored == {"a": 1}
+
+
 async def callback(argument):
     pass
 
