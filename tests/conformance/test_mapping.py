@@ -401,6 +401,7 @@ def test_awaited_delete_follows_a_canceled_put(mapping, options):
         try:
             await mapping.put_async(key, True, **options)
         finally:
+            deleting.add(key)
             with contextlib.suppress(KeyError):
                 await mapping.delete_async(key)
 
@@ -409,9 +410,11 @@ def test_awaited_delete_follows_a_canceled_put(mapping, options):
         for key in range(30):
             handlers.append(asyncio.create_task(serve(key)))
             await asyncio.sleep(0)
-            handlers[-1].cancel()
+            if key not in deleting:  # a quick thread can finish the put before it is awaited
+                handlers[-1].cancel()
         await asyncio.wait(handlers)
         await mapping.put_async("last", True, **options)
 
+    deleting = set()
     asyncio.run(main())
     assert list(mapping) == ["last"]

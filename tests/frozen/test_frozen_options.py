@@ -201,7 +201,7 @@ def test_option_must_be_a_bool_and_causes_no_build(table, option):
 def list_advice(view):
     """Return whether each mapping of the file is marked for random reads."""
     assert view
-    entries = Path("/proc/self/smaps").read_text().split("t.frozen\n")[1:]
+    entries = Path("/proc/self/smaps").read_text().split(f"{os.getcwd()}/t.frozen\n")[1:]
     return {"rr" in it.partition("VmFlags:")[2].partition("\n")[0].split() for it in entries}
 
 
