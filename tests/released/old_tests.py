@@ -156,10 +156,20 @@ class Pruner:
                     known |= {name: known.get(name, reason) for name in names_of(statement)}
         return known
 
+    def trim_teardown(self, fixture: ast.stmt, file: Path, known: dict[str, str]) -> None:
+        """Remove the last calls of an autouse fixture that use internals, and keep the rest."""
+        if "autouse=True" not in "".join(map(ast.unparse, getattr(fixture, "decorator_list", []))):
+            return
+        while fixture.body[1:] and self.check(last := fixture.body[-1], file, known):
+            if not isinstance(getattr(last, "value", None), ast.Call):
+                return
+            fixture.body.pop()
+
     def prune(self, file: Path) -> tuple[str, dict[str, str]]:
         """Return a test file's source without internal parts, and each removed test's reason."""
         known, kept, removed = self.analyze(file), [], {}
         for statement in statements(file):
+            self.trim_teardown(statement, file, known)
             reason = self.check(statement, file, known)
             name = getattr(statement, "name", "")
             reason = EXCLUDED.get(f"{file.relative_to(self.tests)}::{name}", reason)
