@@ -27,15 +27,6 @@ EXCLUDED = {
     "kill": "it tests the release's own C programs",
     "litmus": "it tests the release's own C programs",
     "mutations": "it tests the release's own C sources",
-    "mp/test_pool_pacing.py::test_unread_results_arrive_slowly_but_completely": (
-        "it expects a longer delay than that of the standard pool"
-    ),
-    "mp/test_pool_pacing.py::test_results_that_replace_freed_ones_do_not_lift_the_pace": (
-        "it expects a longer delay than that of the standard pool"
-    ),
-    "mp/test_pool_pacing.py::test_result_that_adds_to_the_backlog_does_not_pass_as_a_replacement": (
-        "it expects a longer delay than that of the standard pool"
-    ),
     "others": "it runs the suites of other projects, as `make others` does",
     "protocols": "it needs the release's compiled test bindings",
     "released": "this checkout checks the same fixtures",
@@ -48,9 +39,6 @@ EXCLUDED = {
     "test_examples.py": "old_programs.py runs the examples",
     "test_long_runs.py": "it tests the release's campaign script",
     "test_machines.py": "it tests the release's build scripts",
-    "frozen/test_frozen_builds.py::test_bad_arguments_raise_before_the_build": (
-        "it expects an error for a directory in `sources`, which is now accepted"
-    ),
 }
 # Test helpers whose internals only find leftovers and wait for processes.
 HARNESS = {"processes", "units"}
