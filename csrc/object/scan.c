@@ -12,6 +12,7 @@
 #include "stripe_lock.h"
 
 #define UNLOCKED_TRIES 16
+#define STALL_SPINS 64u
 #define KEYS_BYTES 16384u /* initial size of a stripe's key buffer */
 #define CANDIDATES_MAX 1024u
 #define PREFETCH_DISTANCE 24u
@@ -174,6 +175,16 @@ static bool is_stale(uint64_t marks, uint64_t needed, uint32_t capacity) {
   return capacity >= SMALL_TABLE_SLOTS && count_zones(marks) > STALE_FACTOR * count_zones(needed);
 }
 
+/* True if a killed or stopped writer has left a change unfinished. The summary may then lack its
+ * new key, and the count would not reveal a slot with a corrupt tag. */
+static bool has_stalled_change(const dsm_space *space, uint32_t stripe) {
+  for (unsigned i = 0; i < STALL_SPINS; i++) {
+    if (dsm_load_acquire_u64(&dsm_space_intent(space, stripe)->armed) == 0) return false;
+    dsm_cpu_relax();
+  }
+  return true;
+}
+
 static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing *self) {
   bool ok;
   uint64_t summary = dsm_summary_read(space, self->region, stripe, &ok);
@@ -190,7 +201,7 @@ static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing
     return collect_hashes(&slots, self->first_hash, self->last_hash) && append_candidates(&slots);
   if (slots.table.slots && !(collect_zones(&slots, marks) && append_candidates(&slots)))
     return false;
-  if (!ok || self->count < dsm_summary_count(summary))
+  if (!ok || self->count < dsm_summary_count(summary) || has_stalled_change(space, stripe))
     return !slots.table.slots || list_all(space, node, &slots.table, self);
   self->stale = is_stale(marks, self->marks, slots.table.capacity);
   return true;

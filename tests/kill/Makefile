@@ -39,7 +39,9 @@ cache: $(BUILD)/can_step
 	$(call step,step_cache,--quick)
 
 # A fixed seed, so that a failure repeats. `make crash` draws a new one.
+# The single trial corrupts a region tag beside an unfinished insertion, and lists the keys.
 corruption: $(BUILD)/corruption
+	$(BUILD)/corruption --only 23960 --seed 2693359917
 	$(BUILD)/corruption --count 5000 --seed 56919748
 
 quick: rest cache corruption
