@@ -30,7 +30,7 @@ _PLAIN = (str, int, float, bytes, type(None))
 _KINDS = 32  # key kinds are smaller than this byte, and text is larger
 _INTEGERS = range(-(1 << 63), 1 << 63)  # the range of SQLite's integers
 _RETRY_S = 0.005
-_SORTED_ROW_BYTES_MAX = 512
+_SORTED_ROW_BYTES_MAX = 512  # on average. Larger rows are faster through the index.
 _BATCH = 1000  # keys in one Redis command
 _SURROGATE = re.compile("[\ud800-\udfff]")  # lone surrogates, which SQLite's UTF-8 text cannot hold
 # Name, declared type and position in the primary key. With a type, SQLite would convert values.
@@ -79,7 +79,8 @@ class SQLite(_Store):
 
     A loop sees the table as it was at its start, and runs in level memory. If the process writes to
     the file or forks during a long loop, the remaining rows are copied to a temporary file. A fork
-    waits up to five seconds for the calls of other threads.
+    waits up to five seconds for the calls of other threads. To sort many small rows, SQLite may use
+    the temporary directory.
 
     Args:
         path: The database file.

@@ -32,7 +32,7 @@ from dsm_native._native.arrays.files import OwnedDescriptor
 
 _ABANDONED_S = 7 * 24 * 3600  # without a write. `build` may compute for days before its first.
 _UNLOCKED, _LOCKED = "0.draft", "1.draft"
-_DRAFT_SLOT = 1  # the readers of the published file lock the first one
+_DRAFT_SLOT = 1  # slot 0 is for the pins of readers, which may come before the writer closes
 
 
 class WriterLock:
