@@ -79,8 +79,8 @@ class SQLite(_Store):
 
     A loop sees the table as it was at its start, and runs in level memory. If the process writes to
     the file or forks during a long loop, the remaining rows are copied to a temporary file. A fork
-    waits up to five seconds for the calls of other threads. To sort many small rows, SQLite may use
-    the temporary directory.
+    waits up to five seconds for the calls of other threads, and warns if one is still running. To
+    sort many small rows, SQLite may use the temporary directory.
 
     Args:
         path: The database file.

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import threading
 
+from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import sleep
 from dsm_native._native import steady_time as time
@@ -26,6 +27,7 @@ class ForkGate:
     def __init__(self) -> None:
         self._callers: list[int] = []
         self._forks: dict[int, float] = {}  # until when each thread holds back new calls
+        self._unsafe_forks: set[int] = set()  # the threads whose wait has timed out
 
     def __enter__(self) -> None:
         self._callers.append(caller := threading.get_ident())
@@ -46,13 +48,26 @@ class ForkGate:
         """Hold back new calls, and wait for those of other threads."""
         forker = threading.get_ident()
         self._forks[forker] = deadline = time.monotonic() + WAIT_S_MAX
-        while {*self._callers} - {forker} and time.monotonic() < deadline:
+        while {*self._callers} - {forker}:
+            if time.monotonic() >= deadline:
+                self._unsafe_forks.add(forker)
+                break
             sleep(_PAUSE_S)
         self._forks[forker] = time.monotonic() + _HANDLERS_S
 
     def open(self) -> None:
-        """Admit calls again."""
-        self._forks.pop(threading.get_ident(), None)
+        """Admit calls again, and report a wait that timed out."""
+        self._forks.pop(forker := threading.get_ident(), None)
+        if forker in self._unsafe_forks:
+            self._unsafe_forks.remove(forker)
+            # Before the fork, an import of `logging` would register only half of its handlers.
+            warn(
+                "this process forked while another thread had been in a call of stores.SQLite for "
+                "%g s, so the child may hang when it uses SQLite; let that call finish first, or "
+                'start the child with "spawn" or "forkserver"',
+                WAIT_S_MAX,
+                once="fork during an SQLite call",
+            )
 
 
 gate = PerProcess(ForkGate)

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import random
+import resource
 import sqlite3
 import threading
 import tracemalloc
@@ -119,6 +120,41 @@ def test_loop_over_small_rows_in_random_order_reads_the_file_few_times(tmp_path)
     before = psutil.Process().io_counters().read_chars
     assert list(store.items()) == [(key, f"{key:200}") for key in range(40_000)]
     assert psutil.Process().io_counters().read_chars - before < 40_000_000
+
+
+def test_loop_over_small_rows_needs_no_space_for_sorting(tmp_path):
+    def read(send):
+        resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
+        with pytest.raises(sqlite3.OperationalError):
+            query(store.path, "SELECT * FROM objects ORDER BY +key")
+        send(list(store.items()) == [(key, f"{key:200}") for key in range(40_000)])
+
+    keys = random.Random(1).sample(range(40_000), 40_000)
+    (store := dsm.stores.SQLite(tmp_path / "db")).update((key, f"{key:200}") for key in keys)
+    with Child(read) as child:
+        assert child.receive() is True
+
+
+def test_fork_that_cannot_wait_for_a_call_warns(tmp_path, monkeypatch, caplog):
+    def load_until_the_fork_is_over(_data):
+        is_calling.set()
+        assert is_over.wait(60)
+
+    is_calling, is_over = threading.Event(), threading.Event()
+    (store := dsm.stores.SQLite(tmp_path / "db"))["parent"] = []
+    monkeypatch.setattr(sqlite_forks, "WAIT_S_MAX", 0.01)
+    monkeypatch.setattr("dsm_native._base.log._reported", {})
+    monkeypatch.setattr("dsm_native.stores.pickle", mock.Mock(loads=load_until_the_fork_is_over))
+    with Child(lambda send: send(1)) as child:
+        assert (child.receive(), caplog.messages) == (1, [])
+    with ThreadPoolExecutor(1) as thread:
+        popped = thread.submit(store.popitem)
+        assert is_calling.wait(60)
+        with Child(lambda send: send(1)) as child:
+            is_over.set()
+            assert (child.receive(), popped.result()) == (1, ("parent", None))
+    (message,) = caplog.messages
+    assert "the child may hang" in message
 
 
 def test_fork_waits_for_the_call_of_another_thread(store, monkeypatch):
