@@ -19,6 +19,8 @@ import psutil
 from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
+from dsm_native import ClusterNotFoundError
+from dsm_native.cli.service import stop
 from dsm_native.scale import HostsExecutor
 
 HOSTS = ("bench.left", "bench.right")
@@ -128,6 +130,10 @@ def start_ray() -> Iterator[tuple]:
     finally:
         ray.shutdown()
         cluster.shutdown()
+        # Ray kills its workers, so their clusters would outlive this part by a minute.
+        for name in HOSTS:
+            with contextlib.suppress(ClusterNotFoundError):
+                stop(name)
 
 
 def compare(engine: str, quick: bool) -> Findings:
