@@ -7,7 +7,8 @@ therefore holds none of them, and only refers to the script's classes and top-le
   content, or replaces it by another mutable object.
 - A submission pickles the values that have no delivery of their present version into one new
   `Delivery`. They keep the objects that they have in common. A class or a global instance from an
-  earlier delivery becomes a reference, so it keeps its identity too.
+  earlier delivery becomes a reference, so it keeps its identity too. A pickle cannot refer to
+  anything else, so values that share another mutable object get new versions in one delivery.
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
@@ -18,13 +19,14 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import pickle
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
@@ -46,14 +48,16 @@ from dsm_native.scale.stored_values import ValueStore, digest_parts
 from dsm_native.shipping.namespaces import ORIGIN
 from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import is_dispatcher, is_pickled_by_value, known_by_name
-from dsm_native.shipping.sharing import is_mutable
+from dsm_native.shipping.sharing import is_mutable, share_part
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
 GROWTHS_MAX = 16
 _ABSENT = object()
 _CACHED = type(cache(int))
+_CODE = (type, ModuleType, FunctionType, _CACHED, classmethod, staticmethod, property)
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
+_INLINED = (dict, list, set, frozenset, tuple, bytearray)  # a pickler offers them to no extension
 _SHORT_BYTES = 256  # of a constant whose text is its digest
 _numbers = itertools.count(1)
 
@@ -73,11 +77,17 @@ class _Entry:
         self.version, self.digest, self.contained = next(_numbers), digest, contained
         self.delivery: Delivery | None = None
         self.index = 0
+        self.disjoint: set[int] = set()  # older versions whose values share nothing with this one
         self.get_value: Callable[[], Any]
         try:
             self.get_value = weakref.ref(value)
         except TypeError:
             self.get_value = lambda: value
+
+    @property
+    def order(self) -> float:
+        """The number of the delivery, or infinity until there is one."""
+        return self.delivery.number if self.delivery else math.inf
 
 
 class _Uses(NamedTuple):
@@ -198,6 +208,9 @@ class Snapshot:
                     waiting.append(self._check(key, value))
         if values:
             entries = self._state.entries
+            while parted := self._find_parted(values):
+                for key in parted:
+                    entries[key] = _Entry(entries[key].digest, values[key], entries[key].contained)
             if due := {key: one for key, one in values.items() if entries[key].delivery is None}:
                 self._deliver(due, values)
             for key in values:
@@ -257,6 +270,38 @@ class Snapshot:
         if isinstance(value, View):
             needs.split(value)
         return digest_parts(needs.split(value, extension=reduce)), uses, needs.ids
+
+    def _find_parted(self, values: dict[Key, Any]) -> list[Key]:
+        """Return the delivered keys whose values share an object with one of another delivery."""
+        entries = self._state.entries
+        keys = [key for key, value in values.items() if _is_data(key, value)]
+        if len({entries[key].delivery for key in keys}) < 2:
+            return []
+        parted: dict[Key, None] = {}
+        for pair in itertools.combinations(sorted(keys, key=lambda key: entries[key].version), 2):
+            older, newer = entries[pair[0]], entries[pair[1]]
+            if older.delivery is not newer.delivery and older.version not in newer.disjoint:
+                if self._are_parted(*pair, values):
+                    parted |= {key: None for key in pair if entries[key].delivery}
+                else:
+                    newer.disjoint.add(older.version)
+        return [*parted]
+
+    def _are_parted(self, older: Key, newer: Key, values: dict[Key, Any]) -> bool:
+        entries, first, second = self._state.entries, values[older], values[newer]
+        if first is second:  # a due value becomes a reference to a delivered global
+            delivered = [key for key in (older, newer) if entries[key].delivery]
+            return is_mutable(first) and (len(delivered) == 2 or type(delivered[0][0]) is not int)
+        if self._state.measured.find_shared_constants(older, second) is not None:
+            return False
+        earliest = min(entries[older].order, entries[newer].order)
+        referred = {
+            id(value)
+            for key, value in values.items()
+            if type(key[0]) is int and type(value) not in _INLINED
+            if entries[key].order <= earliest
+        }
+        return share_part(first, second, referred)
 
     def _list_globals(self) -> list[tuple[dict[str, Any], str]]:
         return [
@@ -397,6 +442,12 @@ def _find_definition(function: Any) -> tuple[dict[str, Any], str] | None:
 
 def _has_identity(value: Any) -> bool:
     return type(value) in (FunctionType, object) or is_mutable(value)
+
+
+def _is_data(key: Key, value: Any) -> bool:
+    """Return whether the value may hold the program's data, unlike the fields of a dataclass."""
+    is_special = key[1].startswith("_") and key[1].endswith("_")
+    return not is_special and type(value) not in _CONSTANTS and not isinstance(value, _CODE)
 
 
 def _is_replaced(key: Key, entry: _Entry, value: Any) -> bool:

@@ -140,6 +140,15 @@ def is_mutable(value: Any) -> bool:
 share_mutable_object: Callable[[list[Any]], bool] = partial(have_in_common, _rule_for, is_mutable)
 
 
+def share_part(first: Any, second: Any, ignored: set[int]) -> bool:
+    """Return whether two values hold one mutable object whose id is not among the ignored."""
+
+    def matters(part: Any) -> bool:
+        return id(part) not in ignored and not _has_name(part) and is_mutable(part)
+
+    return have_in_common(_rule_for, matters, [first, second])
+
+
 def list_within(value: Any, kind: type | tuple[type, ...]) -> list[Any]:
     """Return the instances of classes within a value."""
     return find_within(_rule_for, value, kind)

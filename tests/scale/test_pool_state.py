@@ -141,6 +141,56 @@ def test_objects_keep_their_identity_across_calls(pool, script):
     assert pool.map(lambda it: it, [script.Piece()]) == [script.Piece()]
 
 
+SHARING = """
+class Row: pass
+ROWS = [{make} for _ in range({count})]
+BY_ID, LAST, CALLS = dict(enumerate(ROWS)), [ROWS[-1]], []
+class Index: first = ROWS[0]
+"""
+
+
+@pytest.mark.parametrize("count", [2, 20_000])
+@pytest.mark.parametrize("make", ["{}", "Row()"])
+def test_globals_share_their_parts_in_any_order_of_use(pool, script, make, count):
+    def evaluate(expression):
+        return pool.apply(eval(f"lambda: {expression}", vars(script)))
+
+    exec(SHARING.format(make=make, count=count), vars(script))
+    assert evaluate("CALLS.append(len(ROWS)) or CALLS") == [count]
+    assert evaluate("len(LAST)") == 1
+    for _ in range(2):
+        assert evaluate("BY_ID[1] is ROWS[1]")
+        assert evaluate("LAST[0] is ROWS[-1]")
+        assert evaluate("Index.first is BY_ID[0]")
+        assert evaluate("Index.first is BY_ID[0] is ROWS[0] and LAST[0] is ROWS[-1] and CALLS")
+        script.LAST.append(None)
+    assert evaluate("CALLS") == [count]
+
+
+def test_instance_that_is_sent_again_stays_within_other_globals(pool, script):
+    script.KING.moves = []
+    assert pool.apply(script.find_king)[0]
+    script.MOVES = script.KING.moves
+    assert pool.apply(eval("lambda: MOVES is KING.moves", vars(script)))
+    assert pool.apply(script.find_king) == (True, True, 200_000)
+
+
+@pytest.mark.parametrize("name", ["DATA", "TABLE", "KING"])
+def test_aliases_that_were_sent_separately_become_one_object(pool, script, name):
+    script.ALIAS = vars(script)[name]
+    for expression in (f"{name} is not None", "ALIAS is not None", f"ALIAS is {name}"):
+        assert pool.apply(eval(f"lambda: {expression}", vars(script)))
+
+
+def test_global_keeps_its_changes_beside_new_globals_that_refer_to_it(pool, script):
+    script.KING.moves, script.SEEN = [], []
+    move = "KING.moves.append(0) or SEEN.append(0) or (len(KING.moves), len(SEEN))"
+    assert pool.apply(eval(f"lambda: {move}", vars(script))) == (1, 1)
+    script.ALIAS, script.TEAM = script.SEEN, [script.KING, np.mean, script.Piece]
+    check = f"lambda: ALIAS is SEEN and TEAM[0] is KING is BOARD[0] and ({move})"
+    assert pool.apply(eval(check, vars(script))) == (2, 2)
+
+
 def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, script, tmp_path):
     with create_pool(script.load, [log := tmp_path / "log"]) as pool:
         for result in [pool.apply_async(script.read_model) for _ in range(12)]:
