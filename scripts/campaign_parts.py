@@ -1,6 +1,6 @@
 """The parts of `make crash` and `make test-long`, each with its command and inputs.
 
-Each part but `ci` takes less than ten minutes on two cores. Split one that outgrows that.
+Each part but `ci` should take less than ten minutes on two cores. Split one that outgrows that.
 """
 
 from __future__ import annotations
