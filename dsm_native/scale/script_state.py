@@ -78,6 +78,7 @@ class _Entry:
         self.delivery: Delivery | None = None
         self.index = 0
         self.disjoint: set[int] = set()  # older versions whose values share nothing with this one
+        self.partners: set[Key] = set()  # globals that share a part, and so are sent with it
         self.get_value: Callable[[], Any]
         try:
             self.get_value = weakref.ref(value)
@@ -115,6 +116,7 @@ class ScriptState:
     def __init__(self, engine: Engine) -> None:
         self.engine, self.lock, self.store = engine, threading.RLock(), ValueStore(engine)
         self.entries: dict[Key, _Entry] = {}
+        self.owned: set[Key] = set()  # by the initializer; a node ignores their later versions
         self.measured = Memo()  # the digests of containers
         self.classes: dict[str, list[type]] = {}  # by qualified name; the latest is last
 
@@ -149,6 +151,12 @@ class Snapshot:
         if uses.names or not self._classes.issuperset(uses.classes):
             with self._state.lock:
                 self._add(uses)
+        return parts
+
+    def split_initializer(self, call: Any, needs: Needs) -> Parts:
+        """Like `split`, and note that the nodes never replace the globals that it uses."""
+        parts = self.split(call, needs)
+        self._state.owned.update(self._placed)
         return parts
 
     # ---- pickler extensions ----------------------------------------------------------------------
@@ -210,7 +218,9 @@ class Snapshot:
             entries = self._state.entries
             while parted := self._find_parted(values):
                 for key in parted:
-                    entries[key] = _Entry(entries[key].digest, values[key], entries[key].contained)
+                    old = entries[key]
+                    entries[key] = _Entry(old.digest, values[key], old.contained)
+                    entries[key].partners = old.partners
             if due := {key: one for key, one in values.items() if entries[key].delivery is None}:
                 self._deliver(due, values)
             for key in values:
@@ -253,8 +263,14 @@ class Snapshot:
         if entry is None or entry.digest != digest or _is_replaced(key, entry, value):
             entry = _Entry(digest, value, self._find_contained(value, parts))
             self._state.entries[key] = entry
-        contained = [(self._namespaces.get(at), name) for at, name in entry.contained]
+        partners = [(int(at), name) for at, name in entry.partners if self._is_bound((at, name))]
+        contained = [(self._namespaces.get(at), name) for at, name in entry.contained + partners]
         return _Uses(uses.names + [(at, name) for at, name in contained if at], uses.classes)
+
+    def _is_bound(self, key: Key) -> bool:
+        """Return whether a key is a global that still names the object of its entry."""
+        namespace = self._namespaces.get(key[0], {}) if isinstance(key[0], int) else {}
+        return key[1] in namespace and namespace[key[1]] is self._state.entries[key].get_value()
 
     def _measure(self, value: Any) -> tuple[object, _Uses, set[int]]:
         uses, needs = _Uses([], {}), _Observed(self._state.engine)
@@ -273,8 +289,8 @@ class Snapshot:
 
     def _find_parted(self, values: dict[Key, Any]) -> list[Key]:
         """Return the delivered keys whose values share an object with one of another delivery."""
-        entries = self._state.entries
-        keys = [key for key, value in values.items() if _is_data(key, value)]
+        entries, owned = self._state.entries, self._state.owned
+        keys = [key for key, value in values.items() if key not in owned and _is_data(key, value)]
         if len({entries[key].delivery for key in keys}) < 2:
             return []
         parted: dict[Key, None] = {}
@@ -283,6 +299,8 @@ class Snapshot:
             if older.delivery is not newer.delivery and older.version not in newer.disjoint:
                 if self._are_parted(*pair, values):
                     parted |= {key: None for key in pair if entries[key].delivery}
+                    older.partners.add(pair[1])
+                    newer.partners.add(pair[0])
                 else:
                     newer.disjoint.add(older.version)
         return [*parted]

@@ -182,6 +182,39 @@ def test_aliases_that_were_sent_separately_become_one_object(pool, script, name)
         assert pool.apply(eval(f"lambda: {expression}", vars(script)))
 
 
+def test_globals_with_a_common_part_stay_once_they_have_met(pool, script):
+    exec("PART = []; A, B, C = [PART], [PART], [PART]; del PART", vars(script))
+    calls = [
+        eval(f"lambda: A.append(0) or (len(A), A[0] is {it}[0])", vars(script)) for it in "BC" * 4
+    ]
+    assert [pool.apply(call) for call in calls][-4:] == [(n, True) for n in range(4, 8)]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("pd.NA", "pd.NA"),
+        ("typing.Optional[int]", "typing.Optional[int]"),
+        ("(FRAME := pd.DataFrame({'a': [1, 2]}))", "FRAME[FRAME.a > 1]"),
+        ("pd.Series([1], dtype='Int64')", "pd.Series([2], dtype='Int64')"),
+    ],
+)
+def test_internals_of_a_library_do_not_reset_a_global(pool, script, first, second):
+    script.pd = pytest.importorskip("pandas")
+    script.STATE = [eval(first, vars(script))]
+    count = eval("lambda: STATE.append(CONFIG) or len(STATE)", vars(script))
+    for step in range(3):
+        script.CONFIG = [step, eval(second, vars(script))]
+        assert pool.apply(count) == 2 + step
+
+
+def test_global_of_the_initializer_is_not_sent_again(create_pool, script):
+    script.PARTS = script.KING.parts = []
+    with create_pool(eval("lambda: setattr(KING, 'size', 1)", vars(script))) as pool:
+        check = eval("lambda: (PARTS, BOARD[0] is KING, BOARD[0].size)", vars(script))
+        assert pool.apply(check) == ([], True, 1)
+
+
 def test_global_keeps_its_changes_beside_new_globals_that_refer_to_it(pool, script):
     script.KING.moves, script.SEEN = [], []
     move = "KING.moves.append(0) or SEEN.append(0) or (len(KING.moves), len(SEEN))"
