@@ -9,6 +9,7 @@ therefore holds none of them, and only refers to the script's classes and top-le
   `Delivery`. They keep the objects that they have in common. A class or a global instance from an
   earlier delivery becomes a reference, so it keeps its identity too. A pickle cannot refer to
   anything else, so values that share another mutable object get new versions in one delivery.
+  That discards the changes that calls have made to them.
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
@@ -57,7 +58,7 @@ _ABSENT = object()
 _CACHED = type(cache(int))
 _CODE = (type, ModuleType, FunctionType, _CACHED, classmethod, staticmethod, property)
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
-_INLINED = (dict, list, set, frozenset, tuple, bytearray)  # a pickler offers them to no extension
+_INLINED = (dict, list, set, frozenset, tuple, bytearray)  # these cannot become references
 _SHORT_BYTES = 256  # of a constant whose text is its digest
 _numbers = itertools.count(1)
 
@@ -86,7 +87,7 @@ class _Entry:
             self.get_value = lambda: value
 
     @property
-    def order(self) -> float:
+    def delivery_number(self) -> float:
         """The number of the delivery, or infinity until there is one."""
         return self.delivery.number if self.delivery else math.inf
 
@@ -216,8 +217,8 @@ class Snapshot:
                     waiting.append(self._check(key, value))
         if values:
             entries = self._state.entries
-            while parted := self._find_parted(values):
-                for key in parted:
+            while separated := self._find_separated(values):
+                for key in separated:
                     old = entries[key]
                     entries[key] = _Entry(old.digest, values[key], old.contained)
                     entries[key].partners = old.partners
@@ -287,37 +288,38 @@ class Snapshot:
             needs.split(value)
         return digest_parts(needs.split(value, extension=reduce)), uses, needs.ids
 
-    def _find_parted(self, values: dict[Key, Any]) -> list[Key]:
+    def _find_separated(self, values: dict[Key, Any]) -> list[Key]:
         """Return the delivered keys whose values share an object with one of another delivery."""
         entries, owned = self._state.entries, self._state.owned
         keys = [key for key, value in values.items() if key not in owned and _is_data(key, value)]
         if len({entries[key].delivery for key in keys}) < 2:
             return []
-        parted: dict[Key, None] = {}
+        separated: dict[Key, None] = {}
         for pair in itertools.combinations(sorted(keys, key=lambda key: entries[key].version), 2):
             older, newer = entries[pair[0]], entries[pair[1]]
             if older.delivery is not newer.delivery and older.version not in newer.disjoint:
-                if self._are_parted(*pair, values):
-                    parted |= {key: None for key in pair if entries[key].delivery}
+                if self._are_separated(*pair, values):
+                    separated |= {key: None for key in pair if entries[key].delivery}
                     older.partners.add(pair[1])
                     newer.partners.add(pair[0])
                 else:
                     newer.disjoint.add(older.version)
-        return [*parted]
+        return [*separated]
 
-    def _are_parted(self, older: Key, newer: Key, values: dict[Key, Any]) -> bool:
+    def _are_separated(self, older: Key, newer: Key, values: dict[Key, Any]) -> bool:
+        """Return whether a node would have two copies of an object that two values share."""
         entries, first, second = self._state.entries, values[older], values[newer]
         if first is second:  # a due value becomes a reference to a delivered global
             delivered = [key for key in (older, newer) if entries[key].delivery]
             return is_mutable(first) and (len(delivered) == 2 or type(delivered[0][0]) is not int)
         if self._state.measured.find_shared_constants(older, second) is not None:
             return False
-        earliest = min(entries[older].order, entries[newer].order)
+        earliest = min(entries[older].delivery_number, entries[newer].delivery_number)
         referred = {
             id(value)
             for key, value in values.items()
             if type(key[0]) is int and type(value) not in _INLINED
-            if entries[key].order <= earliest
+            if entries[key].delivery_number <= earliest
         }
         return share_part(first, second, referred)
 
@@ -463,7 +465,7 @@ def _has_identity(value: Any) -> bool:
 
 
 def _is_data(key: Key, value: Any) -> bool:
-    """Return whether the value may hold the program's data, unlike the fields of a dataclass."""
+    """Return False for constants, code, and special names such as `__dataclass_fields__`."""
     is_special = key[1].startswith("_") and key[1].endswith("_")
     return not is_special and type(value) not in _CONSTANTS and not isinstance(value, _CODE)
 
