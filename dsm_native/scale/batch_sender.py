@@ -56,7 +56,7 @@ class Session:
         self.initializer: tuple[bytes, Stored] | None = None
         if initializer is not None:
             snapshot = Snapshot(self._script)
-            parts = snapshot.split_initializer((initializer, initargs), self.needs)
+            parts = snapshot.split((initializer, initargs), self.needs)
             self.initializer = snapshot.manifest[0], self._script.store.store(parts, self.needs)
             self.needs = Needs(self.engine, self.needs, snapshot.manifest[1])
 

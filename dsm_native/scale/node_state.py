@@ -41,6 +41,7 @@ from dsm_native.tasks.outcomes import failure
 
 Key = tuple[int | bytes, str]  # the origin of a namespace or the token of a class, and a name
 CLASS = ""  # the name of the key whose value is the class itself
+PLACES = 1 << 32  # an object's place is its delivery's number times this, plus its index there
 NAMESAKES_MAX = 8  # classes of one name whose state is retained
 FUNCTIONS_MAX = 64  # whose closures are retained
 LEASE_S = 60.0  # an engine may stop all its workers between two batches
@@ -126,7 +127,7 @@ def _is_leased(cluster: attached.ClusterLike, pool: str) -> bool:
 
 
 class _Loaded:
-    """The values of a delivery."""
+    """The values of a delivery, and then their parts."""
 
     def __init__(self, values: list[Any], parents: list[_Loaded]) -> None:
         self.values, self.parents = values, parents
@@ -197,13 +198,18 @@ class PoolState(Namespaces):
             parents = [self._load(parent) for parent in sorted(numbers)]
             try:
                 self.initialized = False
-                loaded = self._loaded[number] = _Loaded(self.load(load_stored, stored), parents)
+                values = self.load(load_stored, stored, self._find_part if parents else None)
+                values += values.pop()
+                loaded = self._loaded[number] = _Loaded(values, parents)
             except Exception as error:
                 vars(error)[UNLOADED] = number
                 raise
             finally:
                 self.initialized = True
         return loaded
+
+    def _find_part(self, place: int) -> Any:
+        return self._loaded[place // PLACES].values[place % PLACES]
 
     def _bind(self, key: Key, value: Any) -> None:
         owner, name = key
@@ -282,20 +288,10 @@ def _is_large(stored: Stored) -> bool:
     return bool(stored.parcels) or len(stored.stream or b"") >= PARCEL_BYTES_MIN
 
 
-def _get_loading() -> PoolState:
-    state = namespaces.find_active()[0]
-    assert isinstance(state, PoolState)
-    return state
-
-
-def find_delivered(number: int, index: int) -> Any:
-    """Return a value of an earlier delivery."""
-    return _get_loading()._loaded[number].values[index]
-
-
 def find_received(key: Key) -> Any:
     """Return the value that the script has sent for a key, even if a call has rebound the name."""
-    state = _get_loading()
+    state = namespaces.find_active()[0]
+    assert isinstance(state, PoolState)
     number, index, _, _ = next(one for one in state._manifest.places if one[2] == key)
     return state._load(number).values[index]
 

@@ -15,9 +15,11 @@ from __future__ import annotations
 import atexit
 import contextlib
 import fcntl
+import io
 import os
 import pickle
 import weakref
+from collections.abc import Callable
 from functools import partial
 from posix import urandom
 from typing import Any, NoReturn
@@ -192,10 +194,19 @@ def load_private(key: str) -> Any:
     return unpack(view)
 
 
-def load_stored(stored: Stored) -> Any:
-    """Return a new copy of a value from a pool's `ValueStore`."""
+class _ReferringUnpickler(pickle.Unpickler):
+    """Python 3.13.0 can set `persistent_load` only on an unpickler that has a dict."""
+
+
+def load_stored(stored: Stored, resolve: Callable[[Any], Any] | None = None) -> Any:
+    """Return a new copy of a value from a pool's `ValueStore`. `resolve` maps persistent ids."""
     buffers = [buffer for key in stored.parcels for buffer in load_private(key)]
-    return pickle.loads(stored.stream or buffers.pop(0), buffers=buffers)
+    stream = stored.stream or buffers.pop(0)
+    if resolve is None:
+        return pickle.loads(stream, buffers=buffers)
+    unpickler: Any = _ReferringUnpickler(io.BytesIO(stream), buffers=buffers)
+    unpickler.persistent_load = resolve
+    return unpickler.load()
 
 
 def _require_copy(key: str) -> OwnedDescriptor:

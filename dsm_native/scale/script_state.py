@@ -6,10 +6,7 @@ therefore holds none of them, and only refers to the script's classes and top-le
 - Each global and each class attribute has a key. Its version changes when the script changes its
   content, or replaces it by another mutable object.
 - A submission pickles the values that have no delivery of their present version into one new
-  `Delivery`. They keep the objects that they have in common. A class or a global instance from an
-  earlier delivery becomes a reference, so it keeps its identity too. A pickle cannot refer to
-  anything else, so values that share another mutable object get new versions in one delivery.
-  That discards the changes that calls have made to them.
+  `Delivery`. It refers to the classes and the parts that earlier ones have (deliveries.py).
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
@@ -19,28 +16,26 @@ therefore holds none of them, and only refers to the script's classes and top-le
 from __future__ import annotations
 
 import contextlib
-import itertools
-import math
 import pickle
 import sys
 import threading
-import weakref
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
-from types import FunctionType, ModuleType
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
+from dsm_native._native.tasks.object_graph import PickledParts
+from dsm_native.scale.deliveries import Content, Delivery, Draft, Entry, list_ancestry
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
-from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred, Stored
+from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
 from dsm_native.scale.node_state import (
     CLASS,
     NAMESAKES_MAX,
     Key,
     Manifest,
     find_class,
-    find_delivered,
     find_received,
     name_class,
     register_class,
@@ -49,47 +44,15 @@ from dsm_native.scale.stored_values import ValueStore, digest_parts
 from dsm_native.shipping.namespaces import ORIGIN
 from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import is_dispatcher, is_pickled_by_value, known_by_name
-from dsm_native.shipping.sharing import is_mutable, share_part
+from dsm_native.shipping.sharing import has_identity, is_mutable
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
 GROWTHS_MAX = 16
 _ABSENT = object()
 _CACHED = type(cache(int))
-_CODE = (type, ModuleType, FunctionType, _CACHED, classmethod, staticmethod, property)
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
-_INLINED = (dict, list, set, frozenset, tuple, bytearray)  # these cannot become references
 _SHORT_BYTES = 256  # of a constant whose text is its digest
-_numbers = itertools.count(1)
-
-
-class Delivery:
-    """One pickle of values. A node loads its `parents` first."""
-
-    def __init__(self, stored: Stored, needs: Needs, parents: Iterable[Delivery]) -> None:
-        self.number, self.stored, self.needs = next(_numbers), stored, needs
-        self.parents = list(parents)
-
-
-class _Entry:
-    """One version of a key. It is at `index` in its delivery."""
-
-    def __init__(self, digest: object, value: Any, contained: list[tuple[int, str]]) -> None:
-        self.version, self.digest, self.contained = next(_numbers), digest, contained
-        self.delivery: Delivery | None = None
-        self.index = 0
-        self.disjoint: set[int] = set()  # older versions whose values share nothing with this one
-        self.partners: set[Key] = set()  # globals that share a part, and so are sent with it
-        self.get_value: Callable[[], Any]
-        try:
-            self.get_value = weakref.ref(value)
-        except TypeError:
-            self.get_value = lambda: value
-
-    @property
-    def delivery_number(self) -> float:
-        """The number of the delivery, or infinity until there is one."""
-        return self.delivery.number if self.delivery else math.inf
 
 
 class _Uses(NamedTuple):
@@ -99,25 +62,12 @@ class _Uses(NamedTuple):
     classes: dict[type, Callable[[Any], Any]]  # with the reducer that pickles them by value
 
 
-class _Observed(Needs):
-    """Also collects the ids of the instances that it pickles."""
-
-    def __init__(self, engine: Engine) -> None:
-        super().__init__(engine)
-        self.ids: set[int] = set()
-
-    def _observe(self, value: Any) -> Any:
-        self.ids.add(id(value))
-        return super()._observe(value)
-
-
 class ScriptState:
     """The entries of one pool. A `Snapshot` changes them under the lock."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine, self.lock, self.store = engine, threading.RLock(), ValueStore(engine)
-        self.entries: dict[Key, _Entry] = {}
-        self.owned: set[Key] = set()  # by the initializer; a node ignores their later versions
+        self.entries: dict[Key, Entry] = {}
         self.measured = Memo()  # the digests of containers
         self.classes: dict[str, list[type]] = {}  # by qualified name; the latest is last
 
@@ -125,7 +75,7 @@ class ScriptState:
         """Deliver the values of a delivery again, because a node could not unpickle one of them."""
         with self.lock:
             for entry in self.entries.values():
-                if entry.delivery and number in _list_ancestry([entry.delivery]):
+                if entry.delivery and number in list_ancestry([entry.delivery]):
                     entry.delivery = None
 
 
@@ -152,12 +102,6 @@ class Snapshot:
         if uses.names or not self._classes.issuperset(uses.classes):
             with self._state.lock:
                 self._add(uses)
-        return parts
-
-    def split_initializer(self, call: Any, needs: Needs) -> Parts:
-        """Like `split`, and note that the nodes never replace the globals that it uses."""
-        parts = self.split(call, needs)
-        self._state.owned.update(self._placed)
         return parts
 
     # ---- pickler extensions ----------------------------------------------------------------------
@@ -207,23 +151,23 @@ class Snapshot:
     # ---- finding changes -------------------------------------------------------------------------
 
     def _add(self, uses: _Uses) -> None:
+        entries = self._state.entries
         values: dict[Key, Any] = {}
+        due: dict[Key, Content] = {}
         classes: set[type] = set()
         waiting = [uses]
         while waiting:
             for key, value in self._list_values(waiting.pop(), classes):
                 if key not in values and key not in self._placed:
                     values[key] = value
-                    waiting.append(self._check(key, value))
+                    content, used = self._check(key, value)
+                    waiting.append(used)
+                    if entries[key].delivery is None:
+                        due[key] = content
         if values:
-            entries = self._state.entries
-            while separated := self._find_separated(values):
-                for key in separated:
-                    old = entries[key]
-                    entries[key] = _Entry(old.digest, values[key], old.contained)
-                    entries[key].partners = old.partners
-            if due := {key: one for key, one in values.items() if entries[key].delivery is None}:
-                self._deliver(due, values)
+            draft = Draft(entries, values, due, self._measure, self._is_unchanged)
+            if draft.due:
+                self._deliver(draft, values, classes | self._classes)
             for key in values:
                 entry = entries[key]
                 assert entry.delivery is not None
@@ -245,13 +189,10 @@ class Snapshot:
                 attributes = by_value(kind)[2][0]
                 yield from (((token, n), one) for n, one in attributes.items() if n != "_abc_impl")
 
-    def _check(self, key: Key, value: Any) -> _Uses:
-        """Give the key a new version if the script has changed it. Return what its value uses."""
-        measure = partial(self._measure, (type(value), value.__bases__) if not key[1] else value)
-        if issubclass(type(value), CONTAINERS) and value:
-            measure = partial(self._state.measured.get, key, id(value), measure, [value])
+    def _check(self, key: Key, value: Any) -> tuple[Content, _Uses]:
+        """Give the key a new version if the script has changed it."""
         try:
-            digest, uses, parts = measure()
+            content, uses = self._measure(key, value)
         except Exception as error:
             kind = "global" if type(key[0]) is int else "class attribute"
             with contextlib.suppress(Exception):
@@ -260,68 +201,47 @@ class Snapshot:
                     "create it in the function, or in the pool's initializer"
                 )
             raise
-        entry = self._state.entries.get(key)
-        if entry is None or entry.digest != digest or _is_replaced(key, entry, value):
-            entry = _Entry(digest, value, self._find_contained(value, parts))
-            self._state.entries[key] = entry
-        partners = [(int(at), name) for at, name in entry.partners if self._is_bound((at, name))]
-        contained = [(self._namespaces.get(at), name) for at, name in entry.contained + partners]
-        return _Uses(uses.names + [(at, name) for at, name in contained if at], uses.classes)
+        entries = self._state.entries
+        entry = entries.get(key)
+        if not entry or _is_replaced(key, entry, value) or not entry.match(content, entries):
+            entries[key] = Entry(value, content, is_first=entry is None)
+        return content, uses
 
-    def _is_bound(self, key: Key) -> bool:
-        """Return whether a key is a global that still names the object of its entry."""
-        namespace = self._namespaces.get(key[0], {}) if isinstance(key[0], int) else {}
-        return key[1] in namespace and namespace[key[1]] is self._state.entries[key].get_value()
+    def _is_unchanged(self, key: Key) -> bool:
+        """Check a delivered key that the submission does not use."""
+        (owner, name), entry = key, self._state.entries[key]
+        value = entry.get_value()
+        if isinstance(owner, int) and owner in self._namespaces:
+            value = self._namespaces[owner].get(name)
+        try:
+            return not _is_replaced(key, entry, value) and entry.match(
+                self._measure(key, value)[0], self._state.entries
+            )
+        except Exception:  # it is no longer picklable
+            return False
 
-    def _measure(self, value: Any) -> tuple[object, _Uses, set[int]]:
-        uses, needs = _Uses([], {}), _Observed(self._state.engine)
+    def _measure(self, key: Key, value: Any) -> tuple[Content, _Uses]:
+        measure = partial(self._pickle, (type(value), value.__bases__) if not key[1] else value)
+        if issubclass(type(value), CONTAINERS) and value:
+            return self._state.measured.get(key, id(value), measure, [value])
+        return measure()
+
+    def _pickle(self, value: Any) -> tuple[Content, _Uses]:
+        uses, needs = _Uses([], {}), Needs(self._state.engine)
         if type(value) in _CONSTANTS and sys.getsizeof(value) < _SHORT_BYTES:
-            return repr(value), uses, needs.ids
+            return Content(repr(value), 0, {}, []), uses
 
         def reduce(part: Any, by_value: Any) -> Any:
-            needs.ids.add(id(part))
             if isinstance(part, View):  # its reduction is final from its second use
                 needs.split(part)
             return self._reduce_bare(uses, part, by_value)
 
         if isinstance(value, View):
             needs.split(value)
-        return digest_parts(needs.split(value, extension=reduce)), uses, needs.ids
-
-    def _find_separated(self, values: dict[Key, Any]) -> list[Key]:
-        """Return the delivered keys whose values share an object with one of another delivery."""
-        entries, owned = self._state.entries, self._state.owned
-        keys = [key for key, value in values.items() if key not in owned and _is_data(key, value)]
-        if len({entries[key].delivery for key in keys}) < 2:
-            return []
-        separated: dict[Key, None] = {}
-        for pair in itertools.combinations(sorted(keys, key=lambda key: entries[key].version), 2):
-            older, newer = entries[pair[0]], entries[pair[1]]
-            if older.delivery is not newer.delivery and older.version not in newer.disjoint:
-                if self._are_separated(*pair, values):
-                    separated |= {key: None for key in pair if entries[key].delivery}
-                    older.partners.add(pair[1])
-                    newer.partners.add(pair[0])
-                else:
-                    newer.disjoint.add(older.version)
-        return [*separated]
-
-    def _are_separated(self, older: Key, newer: Key, values: dict[Key, Any]) -> bool:
-        """Return whether a node would have two copies of an object that two values share."""
-        entries, first, second = self._state.entries, values[older], values[newer]
-        if first is second:  # a due value becomes a reference to a delivered global
-            delivered = [key for key in (older, newer) if entries[key].delivery]
-            return is_mutable(first) and (len(delivered) == 2 or type(delivered[0][0]) is not int)
-        if self._state.measured.find_shared_constants(older, second) is not None:
-            return False
-        earliest = min(entries[older].delivery_number, entries[newer].delivery_number)
-        referred = {
-            id(value)
-            for key, value in values.items()
-            if type(key[0]) is int and type(value) not in _INLINED
-            if entries[key].delivery_number <= earliest
-        }
-        return share_part(first, second, referred)
+        met = PickledParts(has_identity, {})
+        met.start()  # a string needs no pickler
+        parts = needs.split(value, extension=reduce, references=met.start)
+        return Content(digest_parts(parts), sum(map(len, parts)), met.positions, met.objects), uses
 
     def _list_globals(self) -> list[tuple[dict[str, Any], str]]:
         return [
@@ -330,16 +250,6 @@ class Snapshot:
             if is_pickled_by_value(str(namespace.get("__name__")))
             for name in [*namespace]
             if not name.startswith("_") or name[1:2].isalpha()  # not a notebook's `_` or `_7`
-        ]
-
-    def _find_contained(self, value: Any, parts: set[int]) -> list[tuple[int, str]]:
-        """Return the globals that are instances within a value. They must stay the same objects."""
-        return [
-            _key_of(namespace, name)
-            for namespace, name in (self._list_globals() if parts else ())
-            if id(part := namespace.get(name)) in parts
-            and part is not value
-            and _has_identity(part)
         ]
 
     def _forget_namesakes(self, classes: set[type]) -> None:
@@ -357,29 +267,21 @@ class Snapshot:
 
     # ---- delivering ------------------------------------------------------------------------------
 
-    def _deliver(self, due: dict[Key, Any], values: dict[Key, Any]) -> None:
-        entries, needs, parents = self._state.entries, Needs(self._state.engine), set[Delivery]()
+    def _deliver(self, draft: Draft, values: dict[Key, Any], classes: set[type]) -> None:
+        entries = self._state.entries
         places = {key: (one, index) for key, (_, one, index) in self._placed.items()}
         places |= {
             key: (delivery, entries[key].index)
             for key in values
             if (delivery := entries[key].delivery) is not None
         }
-        earlier = {
-            id(value): places[key]
-            for key, value in values.items()
-            if key in places and (not key[1] or (type(key[0]) is int and _has_identity(value)))
-        }
-        earlier |= {id(kind): places[name_class(kind), CLASS] for kind in self._classes}
-
-        def refer(value: Any) -> Any:
-            delivery, index = earlier[id(value)]
-            parents.add(delivery)
-            return find_delivered, (delivery.number, index)
+        for kind in classes:
+            if place := places.get((name_class(kind), CLASS)):
+                draft.refer_to_class(kind, *place)
+        if any(not name for _, name in draft.due):  # unpickling an instance may run its methods
+            draft.parents.update(delivery for delivery, _ in places.values())
 
         def reduce(value: Any, by_value: Any) -> Any:
-            if id(value) in earlier:
-                return refer(value)
             if reduction := _reduce_function(value, by_value):
                 used = reduction[2][1][1]["__globals__"]
                 for name in [name for name in used if _key_of(value.__globals__, name) in places]:
@@ -387,22 +289,13 @@ class Snapshot:
             return reduction
 
         listed = [
-            Deferred(register_class, key[0], value) if not key[1]
-            else Deferred(refer(value)[0], *refer(value)[1]) if id(value) in earlier
-            else value
-            for key, value in due.items()
-        ]  # fmt: skip
-        is_plain = not earlier or all(type(value) in _CONSTANTS for value in due.values())
-        arrays = None if is_plain else lambda _: None  # this rules out the plain pickler
-        parts = needs.split(listed, PARCEL_BYTES_MIN, extension=reduce, arrays=arrays)
-        if any(not name for _, name in due):  # unpickling an instance may run the class's methods
-            parents.update(delivery for delivery, _ in places.values())
-        delivery = Delivery(self._state.store.store(parts, needs), needs, parents)
-        for index, key in enumerate(due):
-            entries[key].delivery, entries[key].index = delivery, index
+            values[key] if key[1] else Deferred(register_class, key[0], values[key])
+            for key in draft.due
+        ]
+        draft.deliver(listed, Needs(self._state.engine), self._state.store, reduce)
 
     def _publish(self) -> None:
-        deliveries = _list_ancestry(one for _, one, _ in self._placed.values())
+        deliveries = list_ancestry(one for _, one, _ in self._placed.values())
         places = [
             (one.number, at, key, version) for key, (version, one, at) in self._placed.items()
         ]
@@ -413,15 +306,6 @@ class Snapshot:
         )
         needs = Needs(self._state.engine, *(one.needs for one in deliveries.values()))
         self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
-
-
-def _list_ancestry(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:
-    found, waiting = {}, list(deliveries)
-    while waiting:
-        if (delivery := waiting.pop()).number not in found:
-            found[delivery.number] = delivery
-            waiting += delivery.parents
-    return dict(sorted(found.items()))
 
 
 def _origin_of(namespace: Mapping[str, Any]) -> int:
@@ -460,16 +344,6 @@ def _find_definition(function: Any) -> tuple[dict[str, Any], str] | None:
     return None
 
 
-def _has_identity(value: Any) -> bool:
-    return type(value) in (FunctionType, object) or is_mutable(value)
-
-
-def _is_data(key: Key, value: Any) -> bool:
-    """Return False for constants, code, and special names such as `__dataclass_fields__`."""
-    is_special = key[1].startswith("_") and key[1].endswith("_")
-    return not is_special and type(value) not in _CONSTANTS and not isinstance(value, _CODE)
-
-
-def _is_replaced(key: Key, entry: _Entry, value: Any) -> bool:
+def _is_replaced(key: Key, entry: Entry, value: Any) -> bool:
     """Return whether the script has bound a new object, which lacks the changes of the calls."""
     return not key[1].startswith("__") and entry.get_value() is not value and is_mutable(value)

@@ -55,6 +55,7 @@ from dsm_native.shipping.import_guard import being_imported
 
 # Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
 Extension = Callable[[Any, Callable[[Any], Any]], Any]
+_StartReferences = Callable[[], Callable[[Any], Any]]
 Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
 
 MAIN = ("__main__", "__mp_main__")
@@ -82,6 +83,7 @@ def pickled(
     views: shared_views.Reducer | None = None,
     observer: shared_views.Reducer | None = None,
     tables: Any = None,
+    references: _StartReferences | None = None,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -97,6 +99,7 @@ def pickled(
         views: Reduces the arrays of `share` and `zeros`. The default also follows `shared`.
         observer: Called with each object that is not of a built-in type, and may reduce it.
         tables: The `Tables` that provide the pickles of large globals.
+        references: Returns the pickler's `persistent_id`, whenever pickling starts or restarts.
     """
     if not shared_views.are_present():
         views = None
@@ -119,7 +122,7 @@ def pickled(
 
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
-            data = _dump_by_name(value, plain_callback, on_restart, shared, views)
+            data = _dump_by_name(value, plain_callback, on_restart, shared, views, references)
             extended = () if extension is None else _EXTENDED
             if not has_any(data, (b"main__", b"multiprocessing", *extended, *_encoded_names)):
                 return data
@@ -138,6 +141,8 @@ def pickled(
             pickler.arrays, pickler.by_value, pickler.unfinished = arrays, by_value, set()
             pickler.extension, pickler.shared, pickler.views = extension, shared, views
             pickler.containers, pickler.tables = containers.reducers(False), tables
+            if references is not None:
+                pickler.persistent_id = references()
             pickler.dump(value)
             if tables is not None:
                 tables.check_sharing(pickler)
@@ -170,16 +175,21 @@ class _NeedsReducersError(pickle.PicklingError):
     """An array would be unpickled read-only."""
 
 
+class _ReferringPickler(OverridablePickler):
+    """Python 3.13.0 can set `persistent_id` only on a pickler that has a dict."""
+
+
 def _dump_by_name(
     value: Any,
     buffer_callback: Any,
     on_restart: Callable[[], None],
     shared: list[Any] | None,
     views: shared_views.Reducer | None,
+    references: _StartReferences | None,
 ) -> bytes:
     """Pickle with the C pickler. The reducers cost microseconds, so they are used once needed."""
     global _uses_reducers
-    if views is None and not _uses_reducers and not plain_pickle_may_copy():
+    if views is None and references is None and not _uses_reducers and not plain_pickle_may_copy():
         try:
             data = pickle.dumps(value, 5, buffer_callback=buffer_callback)
             if not needs_reducers(data):
@@ -194,7 +204,10 @@ def _dump_by_name(
         table[tensor] = functools.partial(_reduce_container, table[tensor], shared)
     table.update(copyreg.dispatch_table)
     with io.BytesIO() as file:
-        pickler: Any = OverridablePickler(file, 5, buffer_callback=buffer_callback)
+        kind = OverridablePickler if references is None else _ReferringPickler
+        pickler: Any = kind(file, 5, buffer_callback=buffer_callback)
+        if references is not None:
+            pickler.persistent_id = references()
         if views is not None:
             pickler.reducer_override = views
         pickler.dispatch_table = table

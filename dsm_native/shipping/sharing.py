@@ -36,8 +36,6 @@ _CONSTANTS = {
 }
 # Types whose instances have no state other than that of their parts.
 _HOLDERS = (slice, partial, types.MethodType, types.BuiltinMethodType, types.MethodDescriptorType)
-# Unrelated objects of these packages have internals in common, even after `DataFrame.copy`.
-_OPAQUE_PACKAGES = ("pandas", "typing")
 
 
 @lru_cache(maxsize=256)
@@ -65,6 +63,11 @@ def _rule_for(kind: type) -> bool | Callable[[Any], Iterable[Any]]:
 def is_copied_with_parts(kind: type) -> bool:
     """Return whether a copy of an instance usually includes all objects that it refers to."""
     return _rule_for(kind) is True
+
+
+def has_identity(kind: type) -> bool:
+    """Return False for the types of constants and handles, whose copies are interchangeable."""
+    return _rule_for(kind) not in (False, _list_wrapped)
 
 
 def _is_listed(kind: type) -> bool:
@@ -140,34 +143,6 @@ def is_mutable(value: Any) -> bool:
 
 # Returns whether two items of a list refer to the same mutable object.
 share_mutable_object: Callable[[list[Any]], bool] = partial(have_in_common, _rule_for, is_mutable)
-
-
-def share_part(first: Any, second: Any, ignored: set[int]) -> bool:
-    """Return whether two values hold one object of data whose id is not among the ignored.
-
-    Unlike `share_mutable_object`, this passes over the singletons and the internals of libraries.
-    """
-
-    def rule_for(kind: type) -> bool | Callable[[Any], Iterable[Any]]:
-        return (lambda _: ()) if _is_opaque(kind) else _rule_for(kind)
-
-    def matters(part: Any) -> bool:
-        return id(part) not in ignored and _holds_data(part)
-
-    return have_in_common(rule_for, matters, [first, second])
-
-
-def _is_opaque(kind: type) -> bool:
-    return str(kind.__module__).partition(".")[0] in _OPAQUE_PACKAGES
-
-
-def _holds_data(value: Any) -> bool:
-    kind = type(value)
-    if isinstance(value, tuple | frozenset):
-        return any(map(_holds_data, value))
-    has_attributes = bool(kind.__dictoffset__) or hasattr(kind, "__slots__")
-    is_candidate = kind.__hash__ is None or (has_attributes and not _is_opaque(kind))
-    return is_candidate and not _has_name(value) and is_mutable(value)
 
 
 def list_within(value: Any, kind: type | tuple[type, ...]) -> list[Any]:

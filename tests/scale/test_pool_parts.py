@@ -1,0 +1,240 @@
+"""The globals of a `HostsPool` share their parts as in the script, and keep the calls' changes."""
+
+from __future__ import annotations
+
+import collections
+import random
+import sys
+from functools import partial
+
+import numpy as np
+import pytest
+from dask_hosts import shared_host
+
+from dsm_native.scale import HostsPool, deliveries
+
+SCRIPT = """
+import typing
+import numpy as np
+
+class Box:
+    def __init__(self, parts=()):
+        self.parts = list(parts)
+
+def list_parts(value):
+    if isinstance(value, Box):
+        return [value.parts]
+    return value.values() if isinstance(value, dict) else value
+
+def describe(*roots, mark=None):
+    seen, shape, waiting = {}, [], list(roots)
+    while waiting:
+        value = waiting.pop()
+        if isinstance(value, (int, np.integer)):
+            shape.append(int(value))
+        elif id(value) in seen:
+            shape.append(f"object {seen[id(value)]}")
+        else:
+            if type(value) is not tuple:
+                seen[id(value)] = len(seen)
+            shape.append(type(value).__name__)
+            waiting.extend(list_parts(value))
+            if mark and type(value) is list:
+                value.append(mark)
+            elif mark and type(value) is np.ndarray:
+                value += mark
+    return shape
+"""
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with shared_host() as started:
+        yield started
+
+
+@pytest.fixture
+def create_pool(hosts):
+    return partial(HostsPool, hosts.client, cluster=hosts.names[0], nodes=1, linger=0)
+
+
+@pytest.fixture
+def pool(create_pool):
+    with create_pool() as opened:
+        yield opened
+
+
+def create_script():
+    module = type(sys)("__main__")
+    exec(SCRIPT, vars(module))
+    return module
+
+
+@pytest.fixture
+def script():
+    return create_script()
+
+
+@pytest.fixture
+def run(script):
+    return lambda statements: exec(statements, vars(script))
+
+
+@pytest.fixture
+def call(pool, script):
+    return lambda expression: pool.apply(eval(f"lambda: {expression}", vars(script)))
+
+
+def list_deliveries(pool):
+    entries = pool._session.open()[1].entries.values()
+    return deliveries.list_ancestry(entry.delivery for entry in entries).values()
+
+
+@pytest.mark.parametrize("count", [2, 20_000])
+@pytest.mark.parametrize("make", ["[]", "Box()"])
+def test_globals_share_their_parts_in_any_order_of_use(run, call, make, count):
+    run(f"ROWS = [{make} for _ in range({count})]\nBY_ID, LAST = dict(enumerate(ROWS)), ROWS[-1:]")
+    add = "getattr(row := {}, 'parts', row).append(0) or len(getattr(row, 'parts', row))".format
+    assert [call(add(row)) for row in ("ROWS[-1]", "LAST[0]", "ROWS[-1]")] == [1, 2, 3]
+    run("class Index: last = ROWS[-1]")
+    for total in (4, 6):
+        assert call(add("Index.last")) == total
+        assert call("Index.last is BY_ID[len(ROWS) - 1] is ROWS[-1] is LAST[0]")
+        assert call(add("LAST[0]")) == total + 1
+        run("LAST.append(None)")
+
+
+@pytest.mark.parametrize("value", ["np.zeros(3)", "[]", "Box()", "([], 1)", "object()", "Box"])
+def test_aliases_are_one_object(run, call, value):
+    run(f"FIRST = SECOND = {value}")
+    for expression in ("FIRST is not None", "SECOND is not None", "FIRST is SECOND"):
+        assert call(expression)
+
+
+def test_part_that_the_script_has_changed_arrives_with_its_new_content(run, call):
+    run("STATE = {'pending': [], 'done': []}")
+    assert call("len(STATE)") == 2
+    run("BATCH, STATE['pending'] = STATE['pending'], []\nBATCH.append(1)")
+    assert call("BATCH") == [1]
+    run("DONE = STATE['done']\nDONE.append(2)")
+    assert call("DONE") == [2]
+    assert call("DONE is STATE['done'] and BATCH is not STATE['pending']")
+
+
+def test_equal_part_counts_as_a_change_only_if_globals_share_it(run, call):
+    run("A, B = [[]], [[]]")
+    assert call("A.append(0) or (len(A), A[0] is B[0])") == (2, False)
+    run("A[0] = []\nB[0] = A[0]")
+    assert call("(len(A), A[0] is B[0])") == (2, True)
+    run("B[0] = []")
+    assert call("(len(A), A[0] is B[0])") == (2, False)
+
+
+def test_part_that_a_pickle_omits_is_sent_with_its_own_global(run, call):
+    run("class Cached(Box):\n def __getstate__(self): return {}\nMODEL = Cached()")
+    run("CACHE = MODEL.parts")
+    assert call("(vars(MODEL), CACHE)") == ({}, [])
+    run("CACHE.append(1)")
+    assert call("(vars(MODEL), CACHE)") == ({}, [1])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("pd.NA", "pd.NA"),
+        ("typing.Optional[int]", "typing.Optional[int]"),
+        ("(FRAME := pd.DataFrame({'a': [1, 2]}))", "FRAME[FRAME.a > 1]"),
+        ("pd.Series([1], dtype='Int64')", "pd.Series([2], dtype='Int64')"),
+    ],
+)
+def test_internals_of_a_library_do_not_reset_a_global(script, run, call, first, second):
+    script.pd = pytest.importorskip("pandas")
+    run(f"STATE = [{first}]")
+    for step in range(3):
+        run(f"CONFIG = [{step}, {second}]")
+        assert call("STATE.append(CONFIG) or len(STATE)") == 2 + step
+
+
+def test_objects_that_are_pickled_by_name_connect_no_deliveries(pool, run, call):
+    run("A, B = ([np.mean, np.ones(2), np.mean, np.ones(2)] for _ in range(2))")
+    assert call("len(A)") == call("len(B)") == 4
+    assert [one.parents for one in list_deliveries(pool)] == [[], []]
+
+
+def test_parts_have_the_changes_of_the_initializer(create_pool, script, run):
+    run("MODEL = Box()\nPARTS, MODELS = MODEL.parts, [MODEL]")
+    with create_pool(eval("lambda: MODEL.parts.append(1)", vars(script))) as pool:
+        assert pool.apply(eval("lambda: (PARTS, MODELS[0] is MODEL)", vars(script))) == ([1], True)
+
+
+class Counted:
+    pickles = 0
+
+    def __reduce__(self):
+        Counted.pickles += 1
+        return list, ()
+
+
+def test_loop_over_a_large_global_checks_it_once(script, call):
+    script.TABLE = [*([number] for number in range(30_000)), Counted()]
+    assert call("TABLE[-1].append(0) or len(TABLE)") == 30_001
+    before = Counted.pickles
+    for number in range(5):
+        script.ROW = script.TABLE[number]
+        assert call("ROW") == [number]
+    assert Counted.pickles == before + 1
+    assert call("(ROW is TABLE[4], TABLE[-1])") == (True, [0])
+
+
+@pytest.mark.parametrize("check", ["True", "{older}[-1] is {newer}[0]"])
+def test_globals_that_pass_parts_back_and_forth_retain_few_deliveries(pool, run, call, check):
+    run("B = [[0]]")
+    for step in range(4 * deliveries.OUTDATED_MAX):
+        newer, older = "BA" if step % 2 else "AB"
+        run(f"{newer} = [{older}[-1], [{step}]]")
+        assert call(f"{check.format(newer=newer, older=older)} and {newer}[-1]") == [step]
+        assert len(list_deliveries(pool)) < deliveries.OUTDATED_MAX + 5
+
+
+def create_graph(script, generator):
+    kinds = [list, list, lambda parts: dict(enumerate(parts)), script.Box, tuple, collections.deque]
+    objects = [np.arange(2), np.arange(2)]
+    for number in range(12):
+        parts = [number, *generator.sample(objects, generator.choice([0, 0, 1, 2]))]
+        objects.append(generator.choice(kinds)(parts))
+    vars(script).update({f"G{number}": generator.choice(objects) for number in range(6)})
+    return objects
+
+
+def create_call(generator, mark=None):
+    names = [f"G{number}" for number in generator.sample(range(6), generator.randint(1, 3))]
+    return f"lambda: describe({', '.join(names)}, mark={mark})"
+
+
+def test_generated_calls_change_a_node_as_they_would_change_the_script(create_pool):
+    for seed in range(12):
+        sent, local = create_script(), create_script()
+        for script in (sent, local):
+            create_graph(script, generator := random.Random(seed))
+        with create_pool() as pool:
+            for step in range(8):
+                source = create_call(generator, step)
+                assert pool.apply(eval(source, vars(sent))) == eval(source, vars(local))(), seed
+
+
+def test_generated_changes_of_the_script_arrive_with_their_identities(create_pool):
+    for seed in range(12):
+        script, generator = create_script(), random.Random(seed)
+        objects = create_graph(script, generator)
+        lists = [one for one in objects if type(one) is list] or [[0]]
+        with create_pool() as pool:
+            for step in range(10):
+                target, choice = generator.choice(lists), generator.randrange(5)
+                if choice == 0:
+                    target.append(step)
+                elif choice == 1:
+                    vars(script)[f"G{generator.randrange(6)}"] = generator.choice(objects)
+                elif choice == 2:
+                    target[:] = [[*part] if type(part) is list else part for part in target]
+                function = eval(create_call(generator), vars(script))
+                assert pool.apply(function) == function(), seed
