@@ -8,11 +8,11 @@ changes of the calls persist.
 
 Two limits keep a loop from growing slower or larger. A new value gets copies of the parts
 
-- of a holder that is not in the call and is much larger, if the script has changed the new value
-  before. Checking that holder would dominate each iteration.
-- of a holder whose references retain many outdated deliveries.
+- of a much larger holder that is not in the call, if the script has changed the new value.
+  Checking that holder would dominate each iteration.
+- of a holder that the script has changed, and whose references retain many outdated deliveries.
 
-The first call that uses both then gets the copies replaced, as if the script had changed them.
+The first call that uses both then gets a new version of the one with the copies.
 
 The caller holds the lock of the `ScriptState`.
 """
@@ -21,90 +21,100 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from array import array
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from dsm_native._native.tasks.object_graph import PickledParts
+from dsm_native._native.tasks.part_tables import PLACES, PartPlacer, PartTable
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
-from dsm_native.scale.node_state import PLACES, Key
+from dsm_native.scale.node_state import Key
 from dsm_native.scale.stored_values import ValueStore
+from dsm_native.shipping.frames import FrameInternals
 from dsm_native.shipping.pickling import Extension
-from dsm_native.shipping.sharing import has_identity
 
 OUTDATED_MAX, OUTDATED_BYTES_MAX = 16, 1 << 26  # of the deliveries that one holder retains
-CHECK_RATIO_MAX = 4  # of the bytes of a holder that is not in the call, to those of the new values
+CHECK_RATIO_MAX = 2  # of the bytes of a holder that is not in the call, to those of the new values
 _numbers = itertools.count(1)
 
 
 class Delivery:
-    """One pickle of values. A node loads its `parents` first.
+    """One pickle of the values of `keys`. A node loads its `parents` first.
 
     Attributes:
-        sources: The ancestors that it needs for parts, directly or not, by number.
+        sources: The ancestors that it or another ancestor needs for parts, by number.
     """
 
-    def __init__(self, stored: Stored, needs: Needs, size: int) -> None:
-        self.number, self.stored, self.needs, self.size = next(_numbers), stored, needs, size
+    def __init__(self, number: int, stored: Stored, needs: Needs, size: int) -> None:
+        self.number, self.stored, self.needs, self.size = number, stored, needs, size
+        self.keys: list[Key] = []
         self.parents: list[Delivery] = []
         self.sources: dict[int, Delivery] = {}
 
 
 class Content(NamedTuple):
-    """Describes the pickle of one value. The last two fields are those of `PickledParts`."""
+    """Describes the pickle of one value. The last two fields are those of a `PartFinder`."""
 
     digest: object
     size: int
-    positions: dict[int, int]
-    objects: list[Any]  # while they are alive, no other object has one of their ids
+    table: PartTable
+    objects: list[Any]
+
+
+class _Overlap(NamedTuple):
+    """The result of `PartTable.compare`."""
+
+    exists: bool
+    has_moved: bool
+    has_earlier: bool
+    has_later: bool
 
 
 class Entry:
     """One version of a key. It is at `index` in its delivery.
 
-    It does not keep the parts alive, so their ids are valid only after `match` has succeeded.
+    It does not keep the parts alive, so their addresses are valid only after `revalidate`.
 
     Attributes:
-        places: The place of the part at each position, or 0 for a temporary object of the pickler.
+        is_first: Whether this is the first version of its key.
         originals: The versions of the entries whose parts it has as copies.
     """
 
     def __init__(self, value: Any, content: Content, is_first: bool) -> None:
         self.version, self.is_first = next(_numbers), is_first
-        self.digest, self.size, self.positions, _ = content
+        self.digest, self.size = content.digest, content.size
         self.delivery: Delivery | None = None
-        self.index, self.places, self.originals = 0, array("Q"), set[int]()
+        self.index, self.table, self.originals = 0, PartTable(), set[int]()
         self.get_value: Callable[[], Any]
         try:
             self.get_value = weakref.ref(value)
         except TypeError:
             self.get_value = lambda: value
 
-    def match(self, content: Content, entries: dict[Key, Entry]) -> bool:
-        """Return whether the value is as it was. An equal object may replace an unshared part."""
-        old, new = self.positions, content.positions
-        if self.digest != content.digest or len(old) != len(new):
-            return False
-        if self.delivery and old is not new and old != new:
-            moved = {address for address, at in old.items() ^ new.items() if self.places[at]}
-            if moved and any(one.locate(moved) for one in entries.values() if one is not self):
-                return False
-        self.positions = new
-        return True
+    def revalidate(self, content: Content, entries: Iterable[Entry]) -> bool:
+        """Update the addresses, and return whether the value is as it was delivered.
 
-    def locate(self, ids: Collection[int]) -> dict[int, int]:
-        """Return the places of the objects among its delivered parts, by id."""
-        positions, places = self.positions, self.places
-        fewer, more = sorted((ids, positions), key=len) if self.delivery else ((), ())
-        return {one: at for one in fewer if one in more and (at := places[positions[one]])}
+        An equal object may replace a part for as long as no other value has either of the two.
+        """
+        if self.digest != content.digest or not self.delivery:
+            return self.digest == content.digest
+        if len(self.table) != len(content.table):
+            return False
+        moved = self.table.update_addresses(content.table)
+        return not moved or not any(one.overlap(moved).exists for one in entries if one is not self)
+
+    def invalidate(self) -> None:
+        """Refer to none of its parts again, and let the next use of its key make a new version."""
+        self.digest, self.table = None, PartTable()
+
+    def overlap(self, table: PartTable) -> _Overlap:
+        """Compare its delivered parts with those of a table."""
+        return _Overlap(*self.table.compare(table))
 
 
 class Draft:
-    """Prepares the delivery for the keys of a submission.
+    """Prepares a delivery for the `due` keys among the `values` of a submission.
 
     Attributes:
-        due: The keys to deliver, of which there may be none.
         parents: The deliveries to load first, in addition to those to which the pickle refers.
     """
 
@@ -113,124 +123,109 @@ class Draft:
         entries: dict[Key, Entry],
         values: dict[Key, Any],
         due: dict[Key, Content],
-        measure: Callable[[Key, Any], tuple[Content, Any]],
         is_unchanged: Callable[[Key], bool],
     ) -> None:
         self._entries, self._values, self._is_unchanged = entries, values, is_unchanged
-        self.due, self.parents = due, set[Delivery]()
-        self._ids: set[int] = set()  # of the parts of the due values
-        self._holders: dict[Key, dict[int, int]] = {}  # the places of those that each key has
+        self._due, self.parents = due, set[Delivery]()
         self._checked = set(values)
-        self._references: dict[int, int] = {}
-        self._sources: dict[int, Delivery] = {}
-        self._classes: dict[int, Delivery] = {}  # by place
-        while outdated := self._list_outdated(usable := self._find_holders()):
-            for key in outdated:
-                due[key], _ = measure(key, values[key])
-                entries[key] = Entry(values[key], due[key], is_first=False)
-        for key in usable:
-            self._references |= self._holders[key]
-            if delivery := entries[key].delivery:
-                self._sources |= {delivery.number: delivery, **delivery.sources}
+        self._classes: dict[int, tuple[int, Delivery]] = {}  # the place of each, by id
 
-    def _find_holders(self) -> list[Key]:
-        """Return the holders to which the delivery can refer. They agree on each place."""
-        entries = self._entries
-        self._ids = ids = set().union(*(content.positions for content in self.due.values()))
-        self._holders = {
-            key: places for key in (entries if ids else ()) if (places := entries[key].locate(ids))
-        }
-        usable = [
-            key
-            for key in [*self._holders]
-            if not self._retains_too_much(entries[key]) and self._check_holder(key)
-        ]
+    def choose_holders(self) -> list[Key]:
+        """Find the holders to refer to. Return the keys that need new versions before that."""
+        entries, contents = self._entries, self._due.values()
+        self._table = table = PartTable(*(content.table for content in contents))
+        self._frames = FrameInternals(content.objects for content in contents)
+        table.exclude(self._frames.internals)
+        self._holders = [key for key in (entries if table else ()) if self._is_holder(key)]
+        usable = [key for key in self._holders if self._is_usable(key)]
         versions = {entries[key].version for key in (*usable, *self._values)}
-        return [key for key in usable if versions.isdisjoint(entries[key].originals)]
+        self._usable = [key for key in usable if versions.isdisjoint(entries[key].originals)]
+        unusable = set(self._holders).difference(self._usable)
+        return [key for key in self._values if key in unusable or versions & entries[key].originals]
 
-    def _retains_too_much(self, holder: Entry) -> bool:
-        if not holder.delivery or len(holder.delivery.sources) < 2:
+    def _is_holder(self, key: Key) -> bool:
+        return self._entries[key].overlap(self._table).exists
+
+    def _is_usable(self, key: Key) -> bool:
+        """Return whether a holder is known to be unchanged. Check it if that is affordable."""
+        holder = self._entries[key]
+        if self._retains_too_much(key):
+            return False
+        if key not in self._checked:
+            if self._is_too_large(holder):
+                return False
+            self._checked.add(key)
+            if not self._is_unchanged(key):
+                holder.invalidate()
+        if holder.overlap(self._table).has_moved:
+            holder.invalidate()
+        return self._is_holder(key)
+
+    def _retains_too_much(self, key: Key) -> bool:
+        holder = self._entries[key]
+        is_static = holder.is_first and type(key[0]) is int  # a loop may define new classes
+        if is_static or not holder.delivery or len(holder.delivery.sources) < 2:
             return False
         current = {entry.delivery for entry in self._entries.values()}
         sizes = [one.size for one in holder.delivery.sources.values() if one not in current]
         return len(sizes) > OUTDATED_MAX or (len(sizes) > 1 and sum(sizes) > OUTDATED_BYTES_MAX)
 
-    def _check_holder(self, key: Key) -> bool:
-        """Return whether a holder is known to be unchanged. Check it if that is affordable."""
-        if key in self._checked:
-            return True
-        entry, common = self._entries[key], self._holders[key].keys()
-        limit = max(PARCEL_BYTES_MIN, CHECK_RATIO_MAX * sum(one.size for one in self.due.values()))
-        if entry.size > limit and all(
-            common.isdisjoint(content.positions.keys())
-            for other, content in self.due.items()
-            if self._entries[other].is_first
-        ):
-            return False
-        if not self._is_unchanged(key):
-            entry.digest, entry.positions = None, {}  # its next use makes a new version
-        self._holders[key] = entry.locate(self._ids)
-        self._checked.add(key)
-        return bool(self._holders[key])
-
-    def _list_outdated(self, usable: list[Key]) -> list[Key]:
-        """Return the delivered keys of the submission that would not share a part with the rest."""
-        entries = self._entries
-        versions = {entries[key].version for key in (*usable, *self._values)}
-        copies = [key for key in self._values if not versions.isdisjoint(entries[key].originals)]
-        return copies or [key for key in self._holders if key in self._values and key not in usable]
+    def _is_too_large(self, holder: Entry) -> bool:
+        limit = max(PARCEL_BYTES_MIN, CHECK_RATIO_MAX * sum(one.size for one in self._due.values()))
+        return holder.size > limit and not any(
+            self._entries[key].is_first and holder.overlap(content.table).exists
+            for key, content in self._due.items()
+        )
 
     def refer_to_class(self, kind: type, delivery: Delivery, index: int) -> None:
         """Let the pickle refer to a class of an earlier delivery."""
-        place = self._references[id(kind)] = delivery.number * PLACES + index
-        self._classes[place] = delivery
+        self._classes[id(kind)] = delivery.number * PLACES + index, delivery
 
     def deliver(
         self, listed: list[Any], needs: Needs, store: ValueStore, reduce: Extension
     ) -> None:
         """Pickle and store one object for each due key, and record the places in the entries."""
-        met = PickledParts(has_identity, self._references)
-        ending = _Ending(met, self._ids)
+        sources, number = self._take_places(), next(_numbers)
+        classes = {address: place for address, (place, _) in self._classes.items()}
+        placer = PartPlacer(self._table, classes, number * PLACES + len(listed))
         parts = needs.split(
-            [*listed, ending], PARCEL_BYTES_MIN, extension=reduce, references=met.start
+            [*listed, placer.objects],
+            PARCEL_BYTES_MIN,
+            extension=lambda value, by_value: self._frames.reduce(value) or reduce(value, by_value),
+            arrays=(lambda _: None) if self._frames.copied else None,  # rules out the plain pickler
+            references=placer.start,
         )
-        delivery = Delivery(store.store(parts, needs), needs, sum(map(len, parts)))
-        for number in {place // PLACES for place in met.referred - self._classes.keys()}:
-            self.parents.add(source := self._sources[number])
-            delivery.sources |= {number: source, **source.sources}
-        self.parents.update(self._classes[place] for place in met.referred & self._classes.keys())
-        delivery.parents = [*self.parents]
-
-        first = delivery.number * PLACES + len(listed)
-        places = dict(zip(map(id, ending.parts), itertools.count(first))) | self._references
-        for index, (key, content) in enumerate(self.due.items()):
+        delivery = Delivery(number, store.store(parts, needs), needs, sum(map(len, parts)))
+        self.parents.update(
+            one for place, one in self._classes.values() if place in placer.referred
+        )
+        delivery.keys, delivery.parents = [*self._due], [*self.parents.union(sources.values())]
+        for parent in delivery.parents:
+            sources |= parent.sources
+        delivery.sources = sources
+        for index, (key, content) in enumerate(self._due.items()):
             entry = self._entries[key]
-            entry.delivery, entry.index, entry.positions = delivery, index, content.positions
-            entry.places = array("Q", map(places.get, content.positions, itertools.repeat(0)))
-        for key, held in self._holders.items():
-            if not held.items() <= places.items():
-                self._note_copies(self._entries[key], held)
+            entry.delivery, entry.index, entry.table = delivery, index, PartTable(content.table)
+            entry.table.take_places(self._table)
+            self._note_copies(entry)
 
-    def _note_copies(self, holder: Entry, held: dict[int, int]) -> None:
+    def _take_places(self) -> dict[int, Delivery]:
+        """Fill in the places that the usable holders have, and return their deliveries."""
+        sources: dict[int, Delivery] = {}
+        for key in self._usable:
+            holder = self._entries[key]
+            assert holder.delivery is not None
+            known = {holder.delivery.number: holder.delivery, **holder.delivery.sources}
+            sources |= {number: known[number] for number in self._table.take_places(holder.table)}
+        return sources
+
+    def _note_copies(self, entry: Entry) -> None:
         """Of two entries with different places for a part, the later place is the copy."""
-        for entry in (self._entries[key] for key in self.due):
-            places = entry.locate(held)
-            if any(held[address] > place for address, place in places.items()):
+        for holder in (self._entries[key] for key in self._holders if key not in self._usable):
+            if (overlap := holder.overlap(entry.table)).has_later:
                 holder.originals.add(entry.version)
-            elif not places.items() <= held.items():
+            elif overlap.has_earlier:
                 entry.originals.add(holder.version)
-
-
-class _Ending:
-    """Is pickled as the list of the wanted objects that the pickler has met before it."""
-
-    def __init__(self, met: PickledParts, wanted: set[int]) -> None:
-        self._met, self._wanted = met, wanted
-        self.parts: list[Any] = []
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        self.parts = self._met.select(self._wanted)
-        return list, (self.parts,)
 
 
 def list_ancestry(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:

@@ -27,6 +27,7 @@ from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._native import open_items, upstream
 from dsm_native._native import steady_time as time
+from dsm_native._native.tasks.part_tables import PLACES
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.scale.boards import Board
@@ -41,7 +42,6 @@ from dsm_native.tasks.outcomes import failure
 
 Key = tuple[int | bytes, str]  # the origin of a namespace or the token of a class, and a name
 CLASS = ""  # the name of the key whose value is the class itself
-PLACES = 1 << 32  # an object's place is its delivery's number times this, plus its index there
 NAMESAKES_MAX = 8  # classes of one name whose state is retained
 FUNCTIONS_MAX = 64  # whose closures are retained
 LEASE_S = 60.0  # an engine may stop all its workers between two batches
@@ -55,12 +55,12 @@ class Manifest(NamedTuple):
 
     Attributes:
         places: The number of the delivery, the index in it, the key and its version.
-        deliveries: The pickle of each delivery, and the numbers of its parents.
+        deliveries: The pickle of each delivery, the numbers of its parents, and its keys.
         modules: The special globals of each namespace.
     """
 
     places: list[tuple[int, int, Key, int]]
-    deliveries: dict[int, tuple[Stored, list[int]]]
+    deliveries: dict[int, tuple[Stored, list[int], list[Key]]]
     modules: dict[int, Globals]
 
 
@@ -193,19 +193,34 @@ class PoolState(Namespaces):
             definitions.arrive(definition.__qualname__, definition, number_of(definition))
 
     def _load(self, number: int) -> _Loaded:
-        if (loaded := self._loaded.get(number)) is None:
-            stored, numbers = self._manifest.deliveries[number]
-            parents = [self._load(parent) for parent in sorted(numbers)]
-            try:
-                self.initialized = False
-                values = self.load(load_stored, stored, self._find_part if parents else None)
-                values += values.pop()
-                loaded = self._loaded[number] = _Loaded(values, parents)
-            except Exception as error:
-                vars(error)[UNLOADED] = number
-                raise
-            finally:
-                self.initialized = True
+        """Return the values of a delivery. Its ancestors are loaded first, the oldest first."""
+        found: dict[int, _Loaded | None] = {}
+        waiting = [number]
+        while waiting:
+            if (one := waiting.pop()) not in found:
+                found[one] = self._loaded.get(one)
+                waiting += () if found[one] else self._manifest.deliveries[one][1]
+        for one in sorted(found):
+            found[one] = found[one] or self._unpickle(one)
+        return self._loaded[number]
+
+    def _unpickle(self, number: int) -> _Loaded:
+        stored, numbers, keys = self._manifest.deliveries[number]
+        parents = [self._loaded[parent] for parent in numbers]
+        try:
+            self.initialized = False
+            values = self.load(load_stored, stored, self._find_part if parents else None)
+        except Exception as error:
+            vars(error)[UNLOADED] = number
+            raise
+        finally:
+            self.initialized = True
+        # Unpickling a descendant may run methods that use globals which the manifest lacks.
+        for (owner, name), value in zip(keys, values, strict=False):
+            if isinstance(owner, int) and name not in self.shared.get(owner, (name,)):
+                self._bind((owner, name), value)
+        values += values.pop()
+        loaded = self._loaded[number] = _Loaded(values, parents)
         return loaded
 
     def _find_part(self, place: int) -> Any:

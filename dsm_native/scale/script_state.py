@@ -5,8 +5,8 @@ therefore holds none of them, and only refers to the script's classes and top-le
 
 - Each global and each class attribute has a key. Its version changes when the script changes its
   content, or replaces it by another mutable object.
-- A submission pickles the values that have no delivery of their present version into one new
-  `Delivery`. It refers to the classes and the parts that earlier ones have (deliveries.py).
+- A submission pickles the values that have no delivery of their present version into new
+  deliveries. Each refers to the classes and the parts that earlier ones have (deliveries.py).
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
@@ -25,7 +25,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
-from dsm_native._native.tasks.object_graph import PickledParts
+from dsm_native._native.tasks.part_tables import PartFinder, PartTable
 from dsm_native.scale.deliveries import Content, Delivery, Draft, Entry, list_ancestry
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
@@ -49,6 +49,7 @@ from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
 GROWTHS_MAX = 16
+ALONE_BYTES_MIN = 1 << 20  # of a global that gets its own delivery
 _ABSENT = object()
 _CACHED = type(cache(int))
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
@@ -76,7 +77,7 @@ class ScriptState:
         with self.lock:
             for entry in self.entries.values():
                 if entry.delivery and number in list_ancestry([entry.delivery]):
-                    entry.delivery = None
+                    entry.delivery, entry.table = None, PartTable()
 
 
 class Snapshot:
@@ -153,7 +154,7 @@ class Snapshot:
     def _add(self, uses: _Uses) -> None:
         entries = self._state.entries
         values: dict[Key, Any] = {}
-        due: dict[Key, Content] = {}
+        due: dict[Key, tuple[Content, _Uses]] = {}
         classes: set[type] = set()
         waiting = [uses]
         while waiting:
@@ -163,11 +164,10 @@ class Snapshot:
                     content, used = self._check(key, value)
                     waiting.append(used)
                     if entries[key].delivery is None:
-                        due[key] = content
+                        due[key] = content, used
         if values:
-            draft = Draft(entries, values, due, self._measure, self._is_unchanged)
-            if draft.due:
-                self._deliver(draft, values, classes | self._classes)
+            for group in _group_for_delivery(due):
+                self._deliver(group, values, classes | self._classes)
             for key in values:
                 entry = entries[key]
                 assert entry.delivery is not None
@@ -203,7 +203,11 @@ class Snapshot:
             raise
         entries = self._state.entries
         entry = entries.get(key)
-        if not entry or _is_replaced(key, entry, value) or not entry.match(content, entries):
+        if (
+            entry is None
+            or _is_replaced(key, entry, value)
+            or not entry.revalidate(content, entries.values())
+        ):
             entries[key] = Entry(value, content, is_first=entry is None)
         return content, uses
 
@@ -214,8 +218,8 @@ class Snapshot:
         if isinstance(owner, int) and owner in self._namespaces:
             value = self._namespaces[owner].get(name)
         try:
-            return not _is_replaced(key, entry, value) and entry.match(
-                self._measure(key, value)[0], self._state.entries
+            return not _is_replaced(key, entry, value) and entry.revalidate(
+                self._measure(key, value)[0], self._state.entries.values()
             )
         except Exception:  # it is no longer picklable
             return False
@@ -229,7 +233,7 @@ class Snapshot:
     def _pickle(self, value: Any) -> tuple[Content, _Uses]:
         uses, needs = _Uses([], {}), Needs(self._state.engine)
         if type(value) in _CONSTANTS and sys.getsizeof(value) < _SHORT_BYTES:
-            return Content(repr(value), 0, {}, []), uses
+            return Content(repr(value), 0, PartTable(), []), uses
 
         def reduce(part: Any, by_value: Any) -> Any:
             if isinstance(part, View):  # its reduction is final from its second use
@@ -238,10 +242,10 @@ class Snapshot:
 
         if isinstance(value, View):
             needs.split(value)
-        met = PickledParts(has_identity, {})
-        met.start()  # a string needs no pickler
-        parts = needs.split(value, extension=reduce, references=met.start)
-        return Content(digest_parts(parts), sum(map(len, parts)), met.positions, met.objects), uses
+        finder = PartFinder(has_identity)
+        parts = needs.split(value, extension=reduce, references=finder.start)
+        size = sum(map(len, parts))
+        return Content(digest_parts(parts), size, finder.table, finder.objects), uses
 
     def _list_globals(self) -> list[tuple[dict[str, Any], str]]:
         return [
@@ -267,8 +271,15 @@ class Snapshot:
 
     # ---- delivering ------------------------------------------------------------------------------
 
-    def _deliver(self, draft: Draft, values: dict[Key, Any], classes: set[type]) -> None:
+    def _deliver(self, due: dict[Key, Content], values: dict[Key, Any], classes: set[type]) -> None:
         entries = self._state.entries
+        draft = Draft(entries, values, due, self._is_unchanged)
+        while outdated := draft.choose_holders():
+            for key in outdated:
+                due[key], _ = self._measure(key, values[key])
+                entries[key] = Entry(values[key], due[key], is_first=False)
+        if not due:
+            return
         places = {key: (one, index) for key, (_, one, index) in self._placed.items()}
         places |= {
             key: (delivery, entries[key].index)
@@ -278,7 +289,7 @@ class Snapshot:
         for kind in classes:
             if place := places.get((name_class(kind), CLASS)):
                 draft.refer_to_class(kind, *place)
-        if any(not name for _, name in draft.due):  # unpickling an instance may run its methods
+        if any(not name for _, name in due):  # unpickling an instance may run its methods
             draft.parents.update(delivery for delivery, _ in places.values())
 
         def reduce(value: Any, by_value: Any) -> Any:
@@ -289,8 +300,7 @@ class Snapshot:
             return reduction
 
         listed = [
-            values[key] if key[1] else Deferred(register_class, key[0], values[key])
-            for key in draft.due
+            values[key] if key[1] else Deferred(register_class, key[0], values[key]) for key in due
         ]
         draft.deliver(listed, Needs(self._state.engine), self._state.store, reduce)
 
@@ -301,11 +311,26 @@ class Snapshot:
         ]
         manifest = Manifest(
             sorted(places),
-            {n: (one.stored, [it.number for it in one.parents]) for n, one in deliveries.items()},
+            {
+                number: (one.stored, [parent.number for parent in one.parents], one.keys)
+                for number, one in deliveries.items()
+            },
             {origin: _describe_module(one) for origin, one in self._namespaces.items()},
         )
         needs = Needs(self._state.engine, *(one.needs for one in deliveries.values()))
         self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
+
+
+def _group_for_delivery(due: dict[Key, tuple[Content, _Uses]]) -> list[dict[Key, Content]]:
+    """Send large data first and alone, so that no other value retains it once it is replaced."""
+    alone = {
+        key: content
+        for key, (content, uses) in due.items()
+        if content.size >= ALONE_BYTES_MIN and type(key[0]) is int and not uses.names
+        if not any((name_class(kind), CLASS) in due for kind in uses.classes)
+    }
+    rest = {key: content for key, (content, _) in due.items() if key not in alone}
+    return [*({key: content} for key, content in alone.items()), rest]
 
 
 def _origin_of(namespace: Mapping[str, Any]) -> int:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import collections
+import os
 import random
+import signal
 import sys
 from functools import partial
 
@@ -123,11 +125,49 @@ def test_part_that_the_script_has_changed_arrives_with_its_new_content(run, call
 
 def test_equal_part_counts_as_a_change_only_if_globals_share_it(run, call):
     run("A, B = [[]], [[]]")
-    assert call("A.append(0) or (len(A), A[0] is B[0])") == (2, False)
-    run("A[0] = []\nB[0] = A[0]")
-    assert call("(len(A), A[0] is B[0])") == (2, True)
+    for length in (2, 3):
+        assert call("A.append(0) or (len(A), A[0] is B[0])") == (length, False)
+        run("A[0] = []")
+    run("B[0] = A[0]")
+    assert call("A[0] is B[0]")
     run("B[0] = []")
-    assert call("(len(A), A[0] is B[0])") == (2, False)
+    assert not call("A[0] is B[0]")
+
+
+@pytest.mark.parametrize("names", ["SEEN, STATE", "STATE, SEEN", "STATE", "SEEN"])
+def test_script_resets_a_common_part(run, call, names):
+    run("STATE = {'seen': []}")
+    assert call("STATE['seen'].append(0) or STATE") == {"seen": [0]}
+    for step in range(3):
+        run("STATE['seen'] = SEEN = []")
+        assert call(f"({names}) is not None")
+        assert call(f"SEEN.append({step}) or STATE") == {"seen": [step]}
+
+
+def test_dict_of_an_instance_can_be_a_global(run, call):
+    for statement in ("ARGS = Box()", "CONFIG = vars(ARGS)", "JOB = [ARGS]", "CONFIG = [CONFIG]"):
+        run(statement)
+        assert call(f"{statement.split()[0]} is not None")
+    assert call("CONFIG") == [{"parts": []}]
+
+
+@pytest.mark.parametrize("first", ["len(FRAME)", "len(FRAME) + len(COLUMN)"])
+@pytest.mark.parametrize("dtype", ["category", "Int64", "float"])
+def test_write_to_a_lazy_copy_does_not_change_its_frame(script, run, call, dtype, first):
+    script.pd = pytest.importorskip("pandas")
+    run(f"FRAME = pd.DataFrame({{'a': [1, 2]}}, dtype='{dtype}')")
+    run("COLUMN = FRAME['a'].astype(FRAME['a'].dtype)\nFRAMES = [FRAME]")
+    assert call(first)
+    assert call("COLUMN.iloc.__setitem__(0, 2) or list(COLUMN)") == [2, 2]
+    assert call("(list(FRAME['a']), FRAMES[0] is FRAME)") == ([1, 2], True)
+
+
+def test_new_node_has_the_globals_that_unpickling_a_holder_uses(run, call):
+    run("class Scaled(Box):\n def __setstate__(self, state): vars(self).update(state, by=SCALE)")
+    run("SCALE, MODEL = [3], Scaled('ab')\nLABELS = MODEL.parts")
+    assert call("SCALE") == call("MODEL.by") == [3]
+    os.kill(call("__import__('os').getpid()"), signal.SIGKILL)
+    assert call("LABELS") == ["a", "b"]
 
 
 def test_part_that_a_pickle_omits_is_sent_with_its_own_global(run, call):
@@ -167,6 +207,13 @@ def test_parts_have_the_changes_of_the_initializer(create_pool, script, run):
         assert pool.apply(eval("lambda: (PARTS, MODELS[0] is MODEL)", vars(script))) == ([1], True)
 
 
+def test_new_functions_do_not_retain_replaced_data(pool, script, run):
+    for step in range(4):
+        run(f"DATA = np.full(1 << 18, {step}.0)\ndef read_{step}(): return DATA[0]")
+        assert pool.apply(getattr(script, f"read_{step}")) == step
+    assert sum(one.size for one in list_deliveries(pool)) < 1.5 * script.DATA.nbytes
+
+
 class Counted:
     pickles = 0
 
@@ -194,6 +241,16 @@ def test_globals_that_pass_parts_back_and_forth_retain_few_deliveries(pool, run,
         run(f"{newer} = [{older}[-1], [{step}]]")
         assert call(f"{check.format(newer=newer, older=older)} and {newer}[-1]") == [step]
         assert len(list_deliveries(pool)) < deliveries.OUTDATED_MAX + 5
+
+
+def test_classes_that_pass_on_a_part_retain_few_deliveries(pool, run, call):
+    run("A = [[]]")
+    for step in range(4 * deliveries.OUTDATED_MAX):
+        run(f"class Step:\n part = [{step}]\n def count(self): return len(A)")
+        assert call("Step().count()") == 1
+        run("A = [Step.part]")
+        assert call("A") == [[step]]
+    assert len(list_deliveries(pool)) < 4 * deliveries.OUTDATED_MAX
 
 
 def create_graph(script, generator):

@@ -17,7 +17,6 @@ from weakref import getweakrefcount
 
 cdef extern from "Python.h":
     bint PyObject_IS_GC(object value)
-    object PyObject_GenericGetDict(object value, void *context)
     Py_ssize_t Py_REFCNT(PyObject *value)
     Py_ssize_t Py_SIZE(PyObject *value)
     PyObject **PySequence_Fast_ITEMS(PyObject *sequence)
@@ -167,78 +166,6 @@ def have_in_common(rule_for, matters, list values):
             earlier.root = NO_ROOT
         at += 1
     return False
-
-
-@cython.final
-cdef class PickledParts:
-    """Lists the objects with an identity that a pickler meets, and replaces some by references.
-
-    Equal pickles have corresponding objects at equal positions. The list leaves out constants, and
-    whatever is pickled by name, such as a library's functions and singletons.
-    """
-
-    cdef readonly list objects
-    cdef readonly dict positions  # in `objects`, by id
-    cdef readonly set referred    # the references that the pickle holds
-    cdef set named                # the ids of the objects that are pickled by name
-    cdef dict references, rules
-    cdef object has_identity
-    cdef bint may_be_named        # for the last object, until the pickler meets another
-
-    def __cinit__(self, has_identity, dict references):
-        self.has_identity, self.references, self.rules = has_identity, references, {}
-
-    def start(self):
-        """Begin a pickle, and return its `persistent_id`."""
-        self.objects, self.positions, self.referred, self.named = [], {}, set(), set()
-        self.may_be_named = False
-        return self.meet
-
-    def meet(self, value):
-        kind = type(value)
-        if self.may_be_named:  # a name starts with a string, and a reduction with a callable
-            self.may_be_named = False
-            if kind is str:
-                self.objects.pop()
-                self.named.add(self.positions.popitem()[0])
-        if is_atom(value) and not isinstance(value, type):
-            return None
-        address = id(value)
-        if (reference := self.references.get(address)) is not None:
-            self.referred.add(reference)
-            return reference
-        if address in self.positions or address in self.named:
-            return None
-        if kind is tuple or kind is frozenset:
-            for item in value:
-                if not is_atom(item):
-                    break
-            else:
-                return None
-        elif not (kind is dict or kind is list or kind is set or kind is bytearray):
-            if (rule := self.rules.get(<size_t><void *>kind)) is None:
-                rule = self.rules[<size_t><void *>kind] = self.has_identity(kind)
-            if not rule:
-                return None
-            self.may_be_named = True
-        self.positions[address] = len(self.objects)
-        self.objects.append(value)
-        return None
-
-    def select(self, wanted):
-        """Return the objects so far whose ids are wanted, without the dicts of instances.
-
-        An unpickled instance has another dict than the one in its pickle.
-        """
-        cdef set attributes = set()
-        for value in self.objects:
-            if Py_TYPE(value).tp_dictoffset:
-                if (own := PyObject_GenericGetDict(value, NULL)) is not value:
-                    attributes.add(<size_t><void *>own)
-        return [
-            value for value, address in zip(self.objects, self.positions)
-            if address in wanted and address not in attributes
-        ]
 
 
 cdef Py_ssize_t count_settled(PyObject *value, bint is_private, Py_ssize_t budget) except -2:
