@@ -27,13 +27,14 @@ from typing import Any, NamedTuple
 from dsm_native._native.tasks.part_tables import PLACES, PartPlacer, PartTable
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
-from dsm_native.scale.node_state import Key
+from dsm_native.scale.node_state import CLASS, Key
 from dsm_native.scale.stored_values import ValueStore
 from dsm_native.shipping.frames import FrameInternals
 from dsm_native.shipping.pickling import Extension
 
 OUTDATED_MAX, OUTDATED_BYTES_MAX = 16, 1 << 26  # of the deliveries that one holder retains
 CHECK_RATIO_MAX = 2  # of the bytes of a holder that is not in the call, to those of the new values
+ALONE_BYTES_MIN = 1 << 20  # of a value that gets its own delivery
 _numbers = itertools.count(1)
 
 
@@ -226,6 +227,35 @@ class Draft:
                 holder.originals.add(entry.version)
             elif overlap.has_earlier:
                 entry.originals.add(holder.version)
+
+
+def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> list[list[Key]]:
+    """Divide keys into deliveries, which a node binds in their order.
+
+    A changed value precedes the values that use it, because unpickling those may run methods. A
+    large one is alone, so that no other value retains it once it is replaced. New classes come
+    last, with all values that use them. The last group may be empty.
+    """
+    groups: dict[tuple[int, int], list[Key]] = {}
+    last = []
+    for key, entry in due.items():
+        is_large = entry.size >= ALONE_BYTES_MIN
+        is_early = len(due) > 1 and (is_large or not entry.is_first)
+        needed = due.keys() & _list_reachable(key, list_used) if is_early else ()
+        if needed and not any((owner, CLASS) in due for owner, _ in needed):
+            groups.setdefault((len(needed), entry.version if is_large else 0), []).append(key)
+        else:
+            last.append(key)
+    return [*(groups[rank] for rank in sorted(groups)), last]
+
+
+def _list_reachable(key: Key, list_used: Callable[[Key], list[Key]]) -> set[Key]:
+    found, waiting = set(), [key]
+    while waiting:
+        if (one := waiting.pop()) not in found:
+            found.add(one)
+            waiting += list_used(one)
+    return found
 
 
 def list_ancestry(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:

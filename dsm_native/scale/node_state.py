@@ -179,13 +179,13 @@ class PoolState(Namespaces):
                 namespace = self.shared.setdefault(origin, {**special, ORIGIN: origin, SENT: {}})
                 if not self._has_initializer:  # so a nested task gets the present values
                     namespace[SENT] = namespace
-            # The classes come first, because the keys of their attributes need them.
-            loaded = [self._load(n) for n, _, key, _ in manifest.places if key[1] == CLASS]
+            classes = {key[0]: number for number, _, key, _ in manifest.places if key[1] == CLASS}
+            loaded = []
             for number, index, key, version in manifest.places:
                 if key not in self._owned and self._held.get(key, (0,))[0] != version:
+                    loaded.append(self._load(classes.get(key[0], number)))  # for an attribute
                     self._bind(key, (delivery := self._load(number)).values[index])
                     self._held[key] = version, delivery
-                    loaded.append(delivery)
                 self._note_definition(key)
             self._forget_namesakes()
             self._pickled_manifest = pickled_manifest

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
-from dsm_native.scale.deliveries import Content, Delivery, Draft, Entry, list_ancestry
+from dsm_native.scale.deliveries import Content, Delivery, Draft, Entry, group_keys, list_ancestry
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
@@ -49,7 +49,6 @@ from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
 GROWTHS_MAX = 16
-ALONE_BYTES_MIN = 1 << 20  # of a global that gets its own delivery
 _ABSENT = object()
 _CACHED = type(cache(int))
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
@@ -154,20 +153,21 @@ class Snapshot:
     def _add(self, uses: _Uses) -> None:
         entries = self._state.entries
         values: dict[Key, Any] = {}
-        due: dict[Key, tuple[Content, _Uses]] = {}
+        due: dict[Key, Content] = {}
+        used: dict[Key, _Uses] = {}
         classes: set[type] = set()
         waiting = [uses]
         while waiting:
             for key, value in self._list_values(waiting.pop(), classes):
                 if key not in values and key not in self._placed:
                     values[key] = value
-                    content, used = self._check(key, value)
-                    waiting.append(used)
+                    content, used[key] = self._check(key, value)
+                    waiting.append(used[key])
                     if entries[key].delivery is None:
-                        due[key] = content, used
+                        due[key] = content
         if values:
-            for group in _group_for_delivery(due):
-                self._deliver(group, values, classes | self._classes)
+            for group in group_keys({key: entries[key] for key in due}, partial(_list_used, used)):
+                self._deliver({key: due.pop(key) for key in group}, values, classes | self._classes)
             for key in values:
                 entry = entries[key]
                 assert entry.delivery is not None
@@ -321,16 +321,12 @@ class Snapshot:
         self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
 
 
-def _group_for_delivery(due: dict[Key, tuple[Content, _Uses]]) -> list[dict[Key, Content]]:
-    """Send large data first and alone, so that no other value retains it once it is replaced."""
-    alone = {
-        key: content
-        for key, (content, uses) in due.items()
-        if content.size >= ALONE_BYTES_MIN and type(key[0]) is int and not uses.names
-        if not any((name_class(kind), CLASS) in due for kind in uses.classes)
-    }
-    rest = {key: content for key, (content, _) in due.items() if key not in alone}
-    return [*({key: content} for key, content in alone.items()), rest]
+def _list_used(used: dict[Key, _Uses], key: Key) -> list[Key]:
+    """Return the keys to which a value refers. A class refers to its attributes."""
+    names, classes = used.get(key, _Uses([], {}))
+    keys: list[Key] = [_key_of(*name) for name in names]
+    keys += [(name_class(kind), CLASS) for kind in classes]
+    return keys + [other for other in (() if key[1] else used) if other[0] == key[0]]
 
 
 def _origin_of(namespace: Mapping[str, Any]) -> int:

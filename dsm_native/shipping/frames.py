@@ -6,13 +6,13 @@ loses the record of that. If the copies still held one array, a write would chan
 
 from __future__ import annotations
 
+import gc
 import operator
 import sys
 from collections.abc import Iterable
 from typing import Any
 
 from dsm_native._native.tasks.object_graph import select_instances
-from dsm_native.shipping.sharing import list_within
 
 
 class FrameInternals:
@@ -30,24 +30,34 @@ class FrameInternals:
         if pandas is None or not hasattr(pandas, "DataFrame"):
             return
         kinds = pandas.DataFrame, pandas.Series
-        arrays = sys.modules["numpy"].ndarray, pandas.api.extensions.ExtensionArray
         frames = {id(one): one for listed in lists for one in select_instances(listed, kinds)}
-        seen: set[int] = set()
+        ndarray, seen = sys.modules["numpy"].ndarray, set[int]()
         for frame in frames.values():
-            within = list_within(frame, object)
-            self.internals += [
-                one
-                for one in within
-                if isinstance(one, arrays)
-                or (str(type(one).__module__).startswith("pandas") and not isinstance(one, kinds))
-            ]
-            data = {*map(id, select_instances(within, arrays))}
-            if common := data & seen:
-                common.difference_update(map(id, list_within(frame.axes, arrays)))  # immutable
-            if common:
+            within = _list_internals([frame], ndarray, (*kinds, pandas.Index))
+            self.internals += within + _list_internals(frame.axes, ndarray, kinds) + frame.axes
+            arrays = select_instances(within, (ndarray, pandas.api.extensions.ExtensionArray))
+            data = {id(array) for array in arrays if len(frame) in array.shape}
+            if type(frame) in kinds and not seen.isdisjoint(data):  # `copy` may drop a subclass
                 self.copied.add(id(frame))
             seen |= data
 
     def reduce(self, value: Any) -> Any:
         """Return the reduction of a frame that needs its own data, or None."""
         return (operator.getitem, ([value.copy()], 0)) if id(value) in self.copied else None
+
+
+def _list_internals(roots: list[Any], ndarray: type, ends: tuple[type, ...]) -> list[Any]:
+    """Return the arrays and the objects of pandas below the roots, except those of the `ends`."""
+    found, waiting = {}, [*roots]
+    while waiting:
+        owner = waiting.pop()
+        for part in (*gc.get_referents(owner), *getattr(owner, "__dict__", {}).values()):
+            kind = type(part)
+            is_inner = kind is tuple or str(kind.__module__).startswith("pandas")
+            if id(part) in found or issubclass(kind, (type, *ends)):
+                continue
+            if is_inner or kind is ndarray:
+                found[id(part)] = part
+            if is_inner:
+                waiting.append(part)
+    return [*found.values()]

@@ -14,6 +14,7 @@ import pytest
 from dask_hosts import shared_host
 
 from dsm_native.scale import HostsPool, deliveries
+from dsm_native.shipping.frames import FrameInternals
 
 SCRIPT = """
 import typing
@@ -144,6 +145,12 @@ def test_script_resets_a_common_part(run, call, names):
         assert call(f"SEEN.append({step}) or STATE") == {"seen": [step]}
 
 
+@pytest.mark.parametrize("part", ["functools.partial(int)", "io.StringIO()", "ValueError()"])
+def test_sending_a_global_does_not_count_as_a_change(run, call, part):
+    run(f"import functools, io\nSTATE = [{part}]")
+    assert [call("STATE.append(0) or len(STATE)") for _ in range(3)] == [2, 3, 4]
+
+
 def test_dict_of_an_instance_can_be_a_global(run, call):
     for statement in ("ARGS = Box()", "CONFIG = vars(ARGS)", "JOB = [ARGS]", "CONFIG = [CONFIG]"):
         run(statement)
@@ -160,6 +167,30 @@ def test_write_to_a_lazy_copy_does_not_change_its_frame(script, run, call, dtype
     assert call(first)
     assert call("COLUMN.iloc.__setitem__(0, 2) or list(COLUMN)") == [2, 2]
     assert call("(list(FRAME['a']), FRAMES[0] is FRAME)") == ([1, 2], True)
+
+
+def test_subclass_of_a_frame_keeps_its_type(script, run, call):
+    script.pd = pytest.importorskip("pandas")
+    run("class Sales(pd.DataFrame): pass\nRAW = pd.DataFrame({'a': [1, 2]}, dtype='Int64')")
+    run("FIRST, SECOND = Sales(RAW), Sales(RAW)")
+    assert call("type(FIRST) is type(SECOND) is Sales")
+
+
+def test_groups_of_a_frame_are_examined_in_linear_time_and_not_copied():
+    frame = pytest.importorskip("pandas").DataFrame({"key": np.arange(900) // 3, "value": 0.5})
+    groups = [group for _, group in frame.groupby("key")]
+    examined = FrameInternals([groups])
+    assert not examined.copied
+    assert len(examined.internals) < 40 * len(groups)
+
+
+@pytest.mark.parametrize("size", [1, 1 << 21])
+@pytest.mark.parametrize("root", ["ROOT", "CONFIG.parts", "Rooted.root"])
+def test_unpickling_a_new_instance_sees_the_changed_globals(run, call, root, size):
+    run(f"class Rooted(Box):\n def __setstate__(self, state): self.seen = {root}[0]")
+    for step in range(3):
+        run(f"Rooted.root = ROOT = [{step}]\nCONFIG, MODEL = Box(ROOT), Rooted([bytes({size})])")
+        assert call("MODEL.seen") == step
 
 
 def test_new_node_has_the_globals_that_unpickling_a_holder_uses(run, call):

@@ -226,6 +226,8 @@ cdef class PartFinder:
         if self.table.add(<size_t><void *>value):
             self.objects.append(value)
             self.may_be_named = not is_container
+            if Py_TYPE(value).tp_dictoffset:  # `PartPlacer` creates it, which may change a pickle
+                PyObject_GenericGetDict(value, NULL)
         return None
 
 
