@@ -74,18 +74,18 @@ def create_script():
 
 
 @pytest.fixture
-def script():
+def main():
     return create_script()
 
 
 @pytest.fixture
-def run(script):
-    return lambda statements: exec(statements, vars(script))
+def run(main):
+    return lambda statements: exec(statements, vars(main))
 
 
 @pytest.fixture
-def call(pool, script):
-    return lambda expression: pool.apply(eval(f"lambda: {expression}", vars(script)))
+def call(pool, main):
+    return lambda expression: pool.apply(eval(f"lambda: {expression}", vars(main)))
 
 
 def list_deliveries(pool):
@@ -160,8 +160,8 @@ def test_dict_of_an_instance_can_be_a_global(run, call):
 
 @pytest.mark.parametrize("first", ["len(FRAME)", "len(FRAME) + len(COLUMN)"])
 @pytest.mark.parametrize("dtype", ["category", "Int64", "float"])
-def test_write_to_a_lazy_copy_does_not_change_its_frame(script, run, call, dtype, first):
-    script.pd = pytest.importorskip("pandas")
+def test_write_to_a_lazy_copy_does_not_change_its_frame(main, run, call, dtype, first):
+    main.pd = pytest.importorskip("pandas")
     run(f"FRAME = pd.DataFrame({{'a': [1, 2]}}, dtype='{dtype}')")
     run("COLUMN = FRAME['a'].astype(FRAME['a'].dtype)\nFRAMES = [FRAME]")
     assert call(first)
@@ -169,8 +169,8 @@ def test_write_to_a_lazy_copy_does_not_change_its_frame(script, run, call, dtype
     assert call("(list(FRAME['a']), FRAMES[0] is FRAME)") == ([1, 2], True)
 
 
-def test_subclass_of_a_frame_keeps_its_type(script, run, call):
-    script.pd = pytest.importorskip("pandas")
+def test_subclass_of_a_frame_keeps_its_type(main, run, call):
+    main.pd = pytest.importorskip("pandas")
     run("class Sales(pd.DataFrame): pass\nRAW = pd.DataFrame({'a': [1, 2]}, dtype='Int64')")
     run("FIRST, SECOND = Sales(RAW), Sales(RAW)")
     assert call("type(FIRST) is type(SECOND) is Sales")
@@ -218,8 +218,8 @@ def test_part_that_a_pickle_omits_is_sent_with_its_own_global(run, call):
         ("pd.Series([1], dtype='Int64')", "pd.Series([2], dtype='Int64')"),
     ],
 )
-def test_internals_of_a_library_do_not_reset_a_global(script, run, call, first, second):
-    script.pd = pytest.importorskip("pandas")
+def test_internals_of_a_library_do_not_reset_a_global(main, run, call, first, second):
+    main.pd = pytest.importorskip("pandas")
     run(f"STATE = [{first}]")
     for step in range(3):
         run(f"CONFIG = [{step}, {second}]")
@@ -232,17 +232,17 @@ def test_objects_that_are_pickled_by_name_connect_no_deliveries(pool, run, call)
     assert [one.parents for one in list_deliveries(pool)] == [[], []]
 
 
-def test_parts_have_the_changes_of_the_initializer(create_pool, script, run):
+def test_parts_have_the_changes_of_the_initializer(create_pool, main, run):
     run("MODEL = Box()\nPARTS, MODELS = MODEL.parts, [MODEL]")
-    with create_pool(eval("lambda: MODEL.parts.append(1)", vars(script))) as pool:
-        assert pool.apply(eval("lambda: (PARTS, MODELS[0] is MODEL)", vars(script))) == ([1], True)
+    with create_pool(eval("lambda: MODEL.parts.append(1)", vars(main))) as pool:
+        assert pool.apply(eval("lambda: (PARTS, MODELS[0] is MODEL)", vars(main))) == ([1], True)
 
 
-def test_new_functions_do_not_retain_replaced_data(pool, script, run):
+def test_new_functions_do_not_retain_replaced_data(pool, main, run):
     for step in range(4):
         run(f"DATA = np.full(1 << 18, {step}.0)\ndef read_{step}(): return DATA[0]")
-        assert pool.apply(getattr(script, f"read_{step}")) == step
-    assert sum(one.size for one in list_deliveries(pool)) < 1.5 * script.DATA.nbytes
+        assert pool.apply(getattr(main, f"read_{step}")) == step
+    assert sum(one.size for one in list_deliveries(pool)) < 1.5 * main.DATA.nbytes
 
 
 class Counted:
@@ -253,12 +253,12 @@ class Counted:
         return list, ()
 
 
-def test_loop_over_a_large_global_checks_it_once(script, call):
-    script.TABLE = [*([number] for number in range(30_000)), Counted()]
+def test_loop_over_a_large_global_checks_it_once(main, call):
+    main.TABLE = [*([number] for number in range(30_000)), Counted()]
     assert call("TABLE[-1].append(0) or len(TABLE)") == 30_001
     before = Counted.pickles
     for number in range(5):
-        script.ROW = script.TABLE[number]
+        main.ROW = main.TABLE[number]
         assert call("ROW") == [number]
     assert Counted.pickles == before + 1
     assert call("(ROW is TABLE[4], TABLE[-1])") == (True, [0])
@@ -284,13 +284,13 @@ def test_classes_that_pass_on_a_part_retain_few_deliveries(pool, run, call):
     assert len(list_deliveries(pool)) < 4 * deliveries.OUTDATED_MAX
 
 
-def create_graph(script, generator):
-    kinds = [list, list, lambda parts: dict(enumerate(parts)), script.Box, tuple, collections.deque]
+def create_graph(main, generator):
+    kinds = [list, list, lambda parts: dict(enumerate(parts)), main.Box, tuple, collections.deque]
     objects = [np.arange(2), np.arange(2)]
     for number in range(12):
         parts = [number, *generator.sample(objects, generator.choice([0, 0, 1, 2]))]
         objects.append(generator.choice(kinds)(parts))
-    vars(script).update({f"G{number}": generator.choice(objects) for number in range(6)})
+    vars(main).update({f"G{number}": generator.choice(objects) for number in range(6)})
     return objects
 
 
@@ -302,8 +302,8 @@ def create_call(generator, mark=None):
 def test_generated_calls_change_a_node_as_they_would_change_the_script(create_pool):
     for seed in range(12):
         sent, local = create_script(), create_script()
-        for script in (sent, local):
-            create_graph(script, generator := random.Random(seed))
+        for main in (sent, local):
+            create_graph(main, generator := random.Random(seed))
         with create_pool() as pool:
             for step in range(8):
                 source = create_call(generator, step)
@@ -312,8 +312,8 @@ def test_generated_calls_change_a_node_as_they_would_change_the_script(create_po
 
 def test_generated_changes_of_the_script_arrive_with_their_identities(create_pool):
     for seed in range(12):
-        script, generator = create_script(), random.Random(seed)
-        objects = create_graph(script, generator)
+        main, generator = create_script(), random.Random(seed)
+        objects = create_graph(main, generator)
         lists = [one for one in objects if type(one) is list] or [[0]]
         with create_pool() as pool:
             for step in range(10):
@@ -321,8 +321,8 @@ def test_generated_changes_of_the_script_arrive_with_their_identities(create_poo
                 if choice == 0:
                     target.append(step)
                 elif choice == 1:
-                    vars(script)[f"G{generator.randrange(6)}"] = generator.choice(objects)
+                    vars(main)[f"G{generator.randrange(6)}"] = generator.choice(objects)
                 elif choice == 2:
                     target[:] = [[*part] if type(part) is list else part for part in target]
-                function = eval(create_call(generator), vars(script))
+                function = eval(create_call(generator), vars(main))
                 assert pool.apply(function) == function(), seed
