@@ -7,6 +7,8 @@
 
 #define LINGER_SALT 0x4C494E47ull
 #define ENDS_SALT 0x454E4453ull
+#define RELEASE_POLL_US 1000u
+#define RELEASE_POLLS 500u
 
 static uint64_t now_ms(void) {
   return dsm_os_monotonic_ns() / 1000000u;
@@ -119,7 +121,29 @@ bool dsm_lifetime_hand_over(const dsm_cluster *cluster) {
   return has_successors;
 }
 
+static bool has_live_client(const dsm_space *space) {
+  for (uint32_t index = space->layout.clients_first; index < dsm_space_slots(space); index++) {
+    uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, index)->kind);
+    if (kind == DSM_PARTICIPANT_CLIENT && !dsm_registry_ended(space, index)) return true;
+  }
+  return false;
+}
+
+/* A mapping retains its file's locks, and a reader of /proc/PID, such as `ps` or a job's
+ * accounting, retains the mappings of a dead process until its read returns. So without a client,
+ * the lock may still be the owner's. It may also be that of a forked child that has not joined. */
+static void await_release_by_owner(const dsm_cluster *cluster) {
+  const dsm_space *space = &cluster->space;
+  for (uint32_t poll = 0; poll < RELEASE_POLLS; poll++) {
+    if (!owner_ended(cluster) || !dsm_os_file_locked(&space->control, DSM_FILE_LOCK_KEEPING) ||
+        has_live_client(space))
+      return;
+    dsm_os_word_wait(&dsm_space_control(space)->detached, DSM_OWNED, RELEASE_POLL_US);
+  }
+}
+
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
+  await_release_by_owner(cluster);
   return owner_ended(cluster) && !dsm_lifetime_hand_over(cluster);
 }
 

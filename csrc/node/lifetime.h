@@ -42,7 +42,8 @@ void dsm_lifetime_withdraw(const dsm_cluster *cluster);
 /* Stops keeping the cluster alive. The last process to leave ends the cluster. */
 void dsm_lifetime_leave(dsm_cluster *cluster);
 
-/* True if the owner has exited and no other process keeps the cluster alive. */
+/* True if the owner has exited and no other process keeps the cluster alive. It may wait for half
+ * a second, because the kernel can release the owner's file lock late. */
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster);
 /* For an owner that leaves without stopping the cluster. True if another process keeps it alive. */
 bool dsm_lifetime_hand_over(const dsm_cluster *cluster);

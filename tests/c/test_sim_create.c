@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "../../csrc/mem/pin.h"
+#include "../../csrc/node/file_locks.h"
 #include "../../csrc/node/registry.h"
 #include "../../csrc/node/service.h"
 #include "os_sim.h"
@@ -247,6 +248,46 @@ static void test_owner_dies(bool detached) {
   dsm_sim_stop();
 }
 
+static void release_lock(void *pid) {
+  dsm_sim_process_kill(*(uint32_t *)pid);
+}
+
+typedef enum lock_holder { DEAD_OWNER, FORKED_CHILD, CLIENT } lock_holder;
+
+/* The file lock is still held after the owner's death. A second process stands for the kernel,
+ * which releases the owner's own lock late while /proc/PID is being read. */
+static void test_lock_outlasts_the_owner(lock_holder holder) {
+  char segment[DSM_SEGMENT_NAME_BYTES];
+  dsm_os_segment control;
+  dsm_cluster *client = NULL;
+  dsm_fault fault;
+  dsm_sim_start(10);
+  fixture owner = fixture_create(&shape);
+  uint32_t owner_pid = dsm_sim_process_pid(), holder_pid = dsm_sim_process_new();
+  dsm_sim_process_run(holder_pid);
+  if (holder == CLIENT) {
+    CHECK_EQUAL(dsm_cluster_attach(shape.name, -1, &client, &fault), DSM_OK);
+  } else {
+    dsm_segment_name(segment, shape.name, -1);
+    CHECK_EQUAL(dsm_os_segment_open(segment, &control), DSM_OK);
+    CHECK(dsm_os_file_lock(&control, DSM_FILE_LOCK_KEEPING, DSM_OS_SHARED));
+  }
+  dsm_sim_process_run(dsm_sim_process_new());
+  dsm_sim_process_kill(owner_pid);
+  /* A client must cause no wait. Otherwise this would kill it. */
+  if (holder != FORKED_CHILD) dsm_sim_while_waiting(release_lock, &holder_pid);
+  CHECK_EQUAL(dsm_cluster_clear(shape.name, DSM_CLEAR_EXPIRED),
+              holder == DEAD_OWNER ? DSM_OK : DSM_EXISTS);
+  CHECK_EQUAL(dsm_sim_named_segments(), holder == DEAD_OWNER ? 0 : 1 + shape.nodes);
+  dsm_sim_while_waiting(NULL, NULL);
+  if (client) {
+    dsm_sim_process_run(holder_pid);
+    dsm_cluster_unref(client);
+  }
+  fixture_abandon(&owner);
+  dsm_sim_stop();
+}
+
 static dsm_cluster *start_node(int node) {
   dsm_cluster *cluster;
   dsm_fault fault;
@@ -379,5 +420,7 @@ int main(void) {
   test_corrupt_before_attach();
   test_owner_dies(false);
   test_owner_dies(true);
+  for (lock_holder holder = DEAD_OWNER; holder <= CLIENT; holder++)
+    test_lock_outlasts_the_owner(holder);
   return check_result("sim_create");
 }
