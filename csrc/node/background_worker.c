@@ -31,11 +31,18 @@ struct dsm_background_worker {
   dsm_atomic_u64 dead[WORDS]; /* participants to be reaped */
 };
 
-static bool orphan(const dsm_background_worker *self) {
+static bool has_lost_owner(const dsm_background_worker *self) {
   const dsm_space *space = &self->cluster->space;
   return dsm_load_relaxed_u32(&self->orphaned) == 0 &&
          dsm_load_acquire_u32(&dsm_space_participant(space, 0)->kind) == DSM_PARTICIPANT_DEAD &&
-         dsm_lifetime_orphaned(self->cluster);
+         dsm_lifetime_owner_ended(self->cluster);
+}
+
+/* It may wait, so the service thread must not call it. */
+static bool orphan(const dsm_background_worker *self) {
+  if (!has_lost_owner(self)) return false;
+  dsm_lifetime_await_release(self->cluster);
+  return dsm_lifetime_orphaned(self->cluster);
 }
 
 /* Runs once per process instead of once per cluster, because the first process may die midway. The
@@ -148,7 +155,7 @@ void dsm_background_worker_tick(dsm_background_worker *worker, bool serves) {
   bool unhashed = worker->node >= 0 && dsm_fill_checksum_due(space, (unsigned)worker->node);
   bool behind = !dsm_space_current(space, dsm_space_epoch(space));
   dsm_store_release_u32(&worker->serving, serves);
-  if (dead || unhashed || behind || orphan(worker) || lifetime_expired(worker) ||
+  if (dead || unhashed || behind || has_lost_owner(worker) || lifetime_expired(worker) ||
       dsm_decay_due(space) || (serves && (dsm_balance_due(space) || sweep_due(worker))))
     dsm_background_ring(&worker->background);
 }

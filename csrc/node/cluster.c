@@ -250,6 +250,7 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
   }
   DSM_TRY(status); /* a local failure says nothing about the cluster */
   if (dsm_ending_is_retained(cluster)) return DSM_RETRY;
+  if (which != DSM_CLEAR_ANY) dsm_lifetime_await_release(cluster);
   bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);
   bool used = !exclusive || !dsm_spawner_due(space);
   if (runs && which != DSM_CLEAR_ANY &&

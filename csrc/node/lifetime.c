@@ -66,7 +66,7 @@ static void end(dsm_cluster *cluster) {
   dsm_cluster_unlink_own(cluster);
 }
 
-static bool owner_ended(const dsm_cluster *cluster) {
+bool dsm_lifetime_owner_ended(const dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, 0)->kind);
   return !dsm_header_guard_detached(&cluster->guard, space) &&
@@ -101,7 +101,7 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   if (!cluster->keeps) return;
   cluster->keeps = false;
-  if (owner_ended(cluster)) disown(space);
+  if (dsm_lifetime_owner_ended(cluster)) disown(space);
   uint64_t linger = dsm_lifetime_linger_ms(space);
   bool ends = dsm_header_guard_detached(&cluster->guard, space) && linger < DSM_LINGER_SERVED;
   bool is_last = ends && dsm_cluster_running(cluster) && dsm_file_lock_as_last(&space->control);
@@ -132,19 +132,18 @@ static bool has_live_client(const dsm_space *space) {
 /* A mapping retains its file's locks, and a reader of /proc/PID, such as `ps` or a job's
  * accounting, retains the mappings of a dead process until its read returns. So without a client,
  * the lock may still be the owner's. It may also be that of a forked child that has not joined. */
-static void await_release_by_owner(const dsm_cluster *cluster) {
+void dsm_lifetime_await_release(const dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   for (uint32_t poll = 0; poll < RELEASE_POLLS; poll++) {
-    if (!owner_ended(cluster) || !dsm_os_file_locked(&space->control, DSM_FILE_LOCK_KEEPING) ||
-        has_live_client(space))
+    if (!dsm_lifetime_owner_ended(cluster) ||
+        !dsm_os_file_locked(&space->control, DSM_FILE_LOCK_KEEPING) || has_live_client(space))
       return;
     dsm_os_word_wait(&dsm_space_control(space)->detached, DSM_OWNED, RELEASE_POLL_US);
   }
 }
 
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
-  await_release_by_owner(cluster);
-  return owner_ended(cluster) && !dsm_lifetime_hand_over(cluster);
+  return dsm_lifetime_owner_ended(cluster) && !dsm_lifetime_hand_over(cluster);
 }
 
 bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {

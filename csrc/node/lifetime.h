@@ -42,8 +42,12 @@ void dsm_lifetime_withdraw(const dsm_cluster *cluster);
 /* Stops keeping the cluster alive. The last process to leave ends the cluster. */
 void dsm_lifetime_leave(dsm_cluster *cluster);
 
-/* True if the owner has exited and no other process keeps the cluster alive. It may wait for half
- * a second, because the kernel can release the owner's file lock late. */
+/* True if the owner has exited, and the cluster has not been handed over. */
+bool dsm_lifetime_owner_ended(const dsm_cluster *cluster);
+/* Waits up to half a second for a dead owner's file lock, which the kernel can release late. It
+ * precedes dsm_lifetime_orphaned, except in a process that attaches, which is a successor. */
+void dsm_lifetime_await_release(const dsm_cluster *cluster);
+/* True if the owner has exited and no other process keeps the cluster alive. */
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster);
 /* For an owner that leaves without stopping the cluster. True if another process keeps it alive. */
 bool dsm_lifetime_hand_over(const dsm_cluster *cluster);

@@ -256,7 +256,7 @@ typedef enum lock_holder { DEAD_OWNER, FORKED_CHILD, CLIENT } lock_holder;
 
 /* The file lock is still held after the owner's death. A second process stands for the kernel,
  * which releases the owner's own lock late while /proc/PID is being read. */
-static void test_lock_outlasts_the_owner(lock_holder holder) {
+static void test_lock_outlasts_the_owner(lock_holder holder, bool attaches) {
   char segment[DSM_SEGMENT_NAME_BYTES];
   dsm_os_segment control;
   dsm_cluster *client = NULL;
@@ -274,10 +274,16 @@ static void test_lock_outlasts_the_owner(lock_holder holder) {
   }
   dsm_sim_process_run(dsm_sim_process_new());
   dsm_sim_process_kill(owner_pid);
-  /* A client must cause no wait. Otherwise this would kill it. */
-  if (holder != FORKED_CHILD) dsm_sim_while_waiting(release_lock, &holder_pid);
-  CHECK_EQUAL(dsm_cluster_clear(shape.name, DSM_CLEAR_EXPIRED),
-              holder == DEAD_OWNER ? DSM_OK : DSM_EXISTS);
+  /* An attached or attaching client must cause no wait, during which the lock would end. */
+  if (holder != FORKED_CHILD || attaches) dsm_sim_while_waiting(release_lock, &holder_pid);
+  if (attaches) {
+    dsm_cluster *successor = NULL;
+    CHECK_EQUAL(dsm_cluster_attach(shape.name, -1, &successor, &fault), DSM_OK);
+    if (successor) dsm_cluster_unref(successor);
+  } else {
+    CHECK_EQUAL(dsm_cluster_clear(shape.name, DSM_CLEAR_EXPIRED),
+                holder == DEAD_OWNER ? DSM_OK : DSM_EXISTS);
+  }
   CHECK_EQUAL(dsm_sim_named_segments(), holder == DEAD_OWNER ? 0 : 1 + shape.nodes);
   dsm_sim_while_waiting(NULL, NULL);
   if (client) {
@@ -421,6 +427,7 @@ int main(void) {
   test_owner_dies(false);
   test_owner_dies(true);
   for (lock_holder holder = DEAD_OWNER; holder <= CLIENT; holder++)
-    test_lock_outlasts_the_owner(holder);
+    test_lock_outlasts_the_owner(holder, false);
+  test_lock_outlasts_the_owner(FORKED_CHILD, true);
   return check_result("sim_create");
 }
