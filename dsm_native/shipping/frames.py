@@ -20,12 +20,14 @@ class FrameInternals:
 
     Attributes:
         internals: The objects within them that no other value may share.
-        copied: The ids of those that have data in common with an earlier one.
+        copied: The ids of the frames that have data in common with an earlier one, each with the
+            ids of its arrays.
     """
 
     def __init__(self, lists: Iterable[list[Any]]) -> None:
         self.internals: list[Any] = []
-        self.copied: set[int] = set()
+        self.copied: dict[int, frozenset[int]] = {}
+        self._columns: dict[frozenset[int], Any] = {}  # the one copy for all series of those arrays
         pandas = sys.modules.get("pandas")
         if pandas is None or not hasattr(pandas, "DataFrame"):
             return
@@ -38,12 +40,28 @@ class FrameInternals:
             arrays = select_instances(within, (ndarray, pandas.api.extensions.ExtensionArray))
             data = {id(array) for array in arrays if len(frame) in array.shape}
             if type(frame) in kinds and not seen.isdisjoint(data):  # `copy` may drop a subclass
-                self.copied.add(id(frame))
+                self.copied[id(frame)] = frozenset(data)
             seen |= data
 
     def reduce(self, value: Any) -> Any:
         """Return the reduction of a frame that needs its own data, or None."""
-        return (operator.getitem, ([value.copy()], 0)) if id(value) in self.copied else None
+        if (data := self.copied.get(id(value))) is None:
+            return None
+        if value.ndim > 1 or int(sys.modules["pandas"].__version__.partition(".")[0]) < 3:
+            return operator.getitem, ([value.copy()], 0)
+        if data not in self._columns:
+            self._columns[data] = value.copy()
+        flag = value.flags.allows_duplicate_labels
+        return _copy_lazily, (self._columns[data], value.index, value.name, value.attrs, flag)
+
+
+def _copy_lazily(column: Any, index: Any, name: Any, attrs: Any, allows_duplicates: bool) -> Any:
+    """Return a series with the column's data, which pandas 3 copies before a write."""
+    series = column.copy(deep=False)
+    series.flags.allows_duplicate_labels = True
+    series.index, series.name, series.attrs = index, name, attrs
+    series.flags.allows_duplicate_labels = allows_duplicates
+    return series
 
 
 def _list_internals(roots: list[Any], ndarray: type, ends: tuple[type, ...]) -> list[Any]:

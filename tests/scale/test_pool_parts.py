@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import os
+import pickle
 import random
 import signal
 import sys
@@ -167,6 +168,28 @@ def test_write_to_a_lazy_copy_does_not_change_its_frame(main, run, call, dtype, 
     assert call(first)
     assert call("COLUMN.iloc.__setitem__(0, 2) or list(COLUMN)") == [2, 2]
     assert call("(list(FRAME['a']), FRAMES[0] is FRAME)") == ([1, 2], True)
+
+
+@pytest.mark.parametrize("dtype", ["Int64", "str", "category"])
+def test_series_of_one_column_are_sent_once_and_stay_apart(main, pool, run, call, dtype):
+    main.pd = pytest.importorskip("pandas", minversion="3")
+    run(f"FRAME = pd.DataFrame({{'a': np.arange(50_000) % 2}}).astype('{dtype}')")
+    run("COLUMNS = [FRAME['a'] for _ in range(40)]")
+    run("COLUMNS[2].name, COLUMNS[2].index = 'b', FRAME.index + 1\nCOLUMNS[2].attrs['unit'] = 'm'")
+    assert call("COLUMNS[2].iloc.__setitem__(0, FRAME['a'][1]) or True")
+    assert call("[int(one.iloc[0]) for one in (FRAME['a'], *COLUMNS[:4])]") == [0, 0, 0, 1, 0]
+    labels = call("[(one.name, one.index[0], one.attrs) for one in COLUMNS[1:4]]")
+    assert labels == [("a", 0, {}), ("b", 1, {"unit": "m"}), ("a", 0, {})]
+    assert sum(one.size for one in list_deliveries(pool)) < 5 * len(pickle.dumps(main.FRAME))
+
+
+@pytest.mark.parametrize("first", ["A", "B", "Base", "REGISTRY"])
+def test_registry_holds_the_classes_themselves(run, call, first):
+    run("REGISTRY = {}\nclass Base:\n def __init_subclass__(cls): REGISTRY[cls.__name__] = cls")
+    run("class A(Base): value = 1\nclass B(A): value = 2")
+    assert call(f"bool({first})")
+    assert call("[one.value for one in REGISTRY.values()]") == [1, 2]
+    assert call("REGISTRY == {'A': A, 'B': B}")
 
 
 def test_subclass_of_a_frame_keeps_its_type(main, run, call):
