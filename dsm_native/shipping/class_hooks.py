@@ -1,8 +1,11 @@
-"""Runs the metaclass and the `__init_subclass__` of a class that is sent by value only once.
+"""Runs the metaclass and the `__init_subclass__` of a class that is sent by value at most once.
 
 cloudpickle creates an empty class each time that one arrives, and discards it if the process has
 that class already. That also happens within one pickle, if a base refers to its subclass. A hook
 that fills a registry would then replace the class by its empty duplicate.
+
+A base that refers to its subclass is still empty when that subclass is created, so its hook does
+not run. The pickle holds the script's registry then, to which the hook would add a second entry.
 """
 
 from __future__ import annotations
