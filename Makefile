@@ -131,10 +131,12 @@ test-campaigns: build $(VENV)/bench
 test-guest: build
 	GUEST_PYTHON="$(if $(filter /%,$(BIN)),,$(CURDIR)/)$(BIN)/python" $(MAKE) -k -C tests/guest
 
-# The omitted tests examine the sources, or check the wake-up through a pidfd.
+# The omitted tests examine the sources, check the wake-up through a pidfd, or time `memcpy`. On some
+# AMD CPUs, that of glibc 2.28 is ten times slower for one in 256 alignments.
 ## Long tests: test-glibc: Run the core tests on glibc 2.28 with the calls of Linux 4.18 (needs micromamba)
 test-glibc:
 	$(PYTHON) tests/old_system/run.py -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep" \
+	  --deselect tests/regions/test_region.py::test_a_large_put_costs_the_same_wherever_its_source_begins \
 	  --deselect tests/regions/test_key_lock.py::test_dead_holder_loses_the_lock \
 	  --deselect tests/cache/test_cache.py::test_death_of_a_loader_is_detected_in_a_cluster_without_nodes \
 	  $(filter-out tests/style tests/mutations/%,$(CORE_TESTS)) tests/cluster/test_refused_calls.py \
