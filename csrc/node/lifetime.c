@@ -138,6 +138,7 @@ void dsm_lifetime_await_release(const dsm_cluster *cluster) {
     if (!dsm_lifetime_owner_ended(cluster) ||
         !dsm_os_file_locked(&space->control, DSM_FILE_LOCK_KEEPING) || has_live_client(space))
       return;
+    /* Nothing wakes this wait. Unlike a pause, it lets a simulated process run meanwhile. */
     dsm_os_word_wait(&dsm_space_control(space)->detached, DSM_OWNED, RELEASE_POLL_US);
   }
 }
