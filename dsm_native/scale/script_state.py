@@ -166,8 +166,18 @@ class Snapshot:
                     if entries[key].delivery is None:
                         due[key] = content
         if values:
+            known = classes | self._classes
+            hooked = {
+                kind
+                for kind in classes
+                if (name_class(kind), CLASS) in due and _has_hook_among(kind, known)
+            }
+            registries = [key for key in due if key[1] and not hooked.isdisjoint(used[key].classes)]
             for group in group_keys({key: entries[key] for key in due}, partial(_list_used, used)):
-                self._deliver({key: due.pop(key) for key in group}, values, classes | self._classes)
+                self._deliver({key: due.pop(key) for key in group}, values, known)
+            self._deliver_again(
+                [key for key in registries if is_mutable(values[key])], values, known
+            )
             for key in values:
                 entry = entries[key]
                 assert entry.delivery is not None
@@ -304,6 +314,19 @@ class Snapshot:
         ]
         draft.deliver(listed, Needs(self._state.engine), self._state.store, reduce)
 
+    def _deliver_again(self, keys: list[Key], values: dict[Key, Any], classes: set[type]) -> None:
+        """Replace the values that the hooks of new classes may have changed on a node.
+
+        If a base refers to its subclass, as through a registry, cloudpickle creates that subclass
+        twice. The hook then registers the empty duplicate.
+        """
+        entries, due = self._state.entries, {}
+        for key in keys:
+            due[key], _ = self._measure(key, values[key])
+            entries[key] = Entry(values[key], due[key], entries[key].is_first)
+        if due:
+            self._deliver(due, values, classes)
+
     def _publish(self) -> None:
         deliveries = list_ancestry(one for _, one, _ in self._placed.values())
         places = [
@@ -327,6 +350,12 @@ def _list_used(used: dict[Key, _Uses], key: Key) -> list[Key]:
     keys: list[Key] = [_key_of(*name) for name in names]
     keys += [(name_class(kind), CLASS) for kind in classes]
     return keys + [other for other in (() if key[1] else used) if other[0] == key[0]]
+
+
+def _has_hook_among(kind: type, classes: set[type]) -> bool:
+    """Return whether creating a class runs the code of one of these classes."""
+    bases = (base for base in kind.__mro__[1:] if "__init_subclass__" in vars(base))
+    return type(kind) in classes or not classes.isdisjoint(bases)
 
 
 def _origin_of(namespace: Mapping[str, Any]) -> int:

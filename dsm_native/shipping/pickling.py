@@ -42,7 +42,6 @@ from dsm_native.arrays import shared_views
 from dsm_native.arrays.memory_files import Extent
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import (
-    class_hooks,
     deferred,
     inheritance,
     libraries,
@@ -417,9 +416,7 @@ class _Pickler(_DefinitionPickler):
 
         Any other method is looked up, so that it is the receiver's own and not a copy.
         """
-        if type(value) is not MethodType or not isinstance(value.__self__, type):
-            return False
-        if self.unfinished.isdisjoint(map(id, value.__self__.__mro__)):
+        if type(value) is not MethodType or id(value.__self__) not in self.unfinished:
             return False
         is_own = getattr(value, "__name__", "") in vars(value.__self__)
         return is_own or getattr(value, "__module__", "") in MAIN
@@ -444,7 +441,6 @@ def known_by_name(value: Any, reduction: Any, tables: Any) -> Any:
             # Slots take effect only at class creation. Without them, instances of the copy would
             # not match the original class.
             arguments[3]["__slots__"] = vars(value)["__slots__"]
-        make, arguments = class_hooks.reduce_creation(value, make, arguments)
     else:
         namespace, slots = value.__globals__, state[1]
         arguments[1][namespaces.ORIGIN] = namespace.get(namespaces.ORIGIN, id(namespace))

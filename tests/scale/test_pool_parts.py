@@ -183,13 +183,30 @@ def test_series_of_one_column_are_sent_once_and_stay_apart(main, pool, run, call
     assert sum(one.size for one in list_deliveries(pool)) < 5 * len(pickle.dumps(main.FRAME))
 
 
-@pytest.mark.parametrize("first", ["A", "B", "Base", "REGISTRY"])
-def test_registry_holds_the_classes_themselves(run, call, first):
-    run("REGISTRY = {}\nclass Base:\n def __init_subclass__(cls): REGISTRY[cls.__name__] = cls")
-    run("class A(Base): value = 1\nclass B(A): value = 2")
+@pytest.mark.parametrize("first", ["A", "B", "Base"])
+@pytest.mark.parametrize("registry", ["KINDS", "Base.kinds", "NESTED['kinds'].parts"])
+@pytest.mark.parametrize(
+    "base",
+    [
+        "class Base:\n def __init_subclass__(cls): list_kinds().append(cls)",
+        "class Meta(type):\n def __init__(cls, _, bases, __): bases and list_kinds().append(cls)\n"
+        "class Base(metaclass=Meta): pass",
+    ],
+)
+def test_registry_holds_the_classes_themselves(run, call, base, registry, first):
+    run(f"KINDS, NESTED = [], {{'kinds': Box()}}\ndef list_kinds(): return {registry}")
+    run(f"{base}\nBase.kinds = []\nclass A(Base): value = 1\nclass B(A): value = 2")
     assert call(f"bool({first})")
-    assert call("[one.value for one in REGISTRY.values()]") == [1, 2]
-    assert call("REGISTRY == {'A': A, 'B': B}")
+    assert call("list_kinds() == [A, B] and [one.value for one in list_kinds()]") == [1, 2]
+    run("class C(B): value = 3")
+    assert call("C.value and list_kinds() == [A, B, C]")
+
+
+def test_hook_of_a_base_that_refers_to_its_subclass_runs_on_the_node(run, call):
+    run("import logging\nKINDS = []")
+    hook = "KINDS.append(cls); logging.getLogger(cls.__name__).setLevel(7)"
+    run(f"class Base:\n def __init_subclass__(cls): {hook}\nclass Hooked(Base): pass")
+    assert call("logging.getLogger(Hooked.__name__).level") == 7
 
 
 def test_subclass_of_a_frame_keeps_its_type(main, run, call):

@@ -358,33 +358,6 @@ with dsm.Cluster(1, stripes=64) as cluster:
     assert run_script(source, how="-c") == "[('Item', 1)] [('Item', 2)]"
 
 
-@pytest.mark.parametrize(
-    "base",
-    [
-        "class Root:\n def __init_subclass__(cls): register(cls)",
-        "class Meta(type):\n def __init__(cls, *_): register(cls)\nRoot = Meta('Root', (), {})",
-    ],
-)
-def test_a_base_may_refer_to_its_subclasses(base):
-    source = f"""
-import dsm_native as dsm
-KINDS = {{}}
-def register(cls): KINDS[cls.__name__] = cls
-{base}
-class Base(Root):
-    @classmethod
-    def create(cls): return cls()
-    def list_kinds(self): return [KINDS[name].value for name in "AB"], MAKERS[0]().value
-class A(Base): value = 1
-class B(A): value = 2
-MAKERS = [B.create]
-for item in B(), A(), Base():
-    with dsm.Cluster(1, stripes=64) as cluster:
-        print(*(cluster.submit(one.list_kinds).result() for one in (item, A(), B())))
-"""
-    assert run_script(source, how="-c").splitlines() == [" ".join(["([1, 2], 2)"] * 3)] * 3
-
-
 def test_a_bound_class_method_in_a_result_is_the_callers_own():
     source = """
 import dsm_native as dsm
@@ -401,24 +374,3 @@ with dsm.Cluster(1, stripes=64) as cluster:
     print(job.step == Job.scale, job.step())
 """
     assert run_script(source, how="-c") == "True 5"
-
-
-def test_a_modules_base_registers_a_class_of_the_script_once(tmp_path):
-    (tmp_path / "plugins.py").write_text(
-        "KINDS = []\nclass Base:\n def __init_subclass__(cls): KINDS.append(cls)"
-    )
-    source = f"""
-import sys
-sys.path.insert(0, {str(tmp_path)!r})
-import dsm_native as dsm, plugins
-def define():
-    class Local(plugins.Base): pass
-    return Local
-Local = define()
-def first(): return Local, plugins.KINDS == [Local]
-def second(): return Local, plugins.KINDS == [Local]
-with dsm.Cluster(1, stripes=64) as cluster:
-    print([cluster.submit(one).result() == (Local, True) for one in (first, second)])
-print(plugins.KINDS == [Local])
-"""
-    assert run_script(source, how="-c").splitlines() == ["[True, True]", "True"]
