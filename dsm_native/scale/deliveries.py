@@ -241,7 +241,7 @@ def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> 
     for key, entry in due.items():
         is_large = entry.size >= ALONE_BYTES_MIN
         is_early = len(due) > 1 and (is_large or not entry.is_first)
-        needed = due.keys() & _list_reachable(key, list_used) if is_early else ()
+        needed = due.keys() & list_reachable(key, list_used) if is_early else ()
         if needed and not any((owner, CLASS) in due for owner, _ in needed):
             groups.setdefault((len(needed), entry.version if is_large else 0), []).append(key)
         else:
@@ -249,7 +249,8 @@ def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> 
     return [*(groups[rank] for rank in sorted(groups)), last]
 
 
-def _list_reachable(key: Key, list_used: Callable[[Key], list[Key]]) -> set[Key]:
+def list_reachable(key: Key, list_used: Callable[[Key], list[Key]]) -> set[Key]:
+    """Return the key and all keys that its value uses, directly or indirectly."""
     found, waiting = set(), [key]
     while waiting:
         if (one := waiting.pop()) not in found:

@@ -26,7 +26,15 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
-from dsm_native.scale.deliveries import Content, Delivery, Draft, Entry, group_keys, list_ancestry
+from dsm_native.scale.deliveries import (
+    Content,
+    Delivery,
+    Draft,
+    Entry,
+    group_keys,
+    list_ancestry,
+    list_reachable,
+)
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
@@ -167,12 +175,7 @@ class Snapshot:
                         due[key] = content
         if values:
             known = classes | self._classes
-            hooked = {
-                kind
-                for kind in classes
-                if (name_class(kind), CLASS) in due and _has_hook_among(kind, known)
-            }
-            registries = [key for key in due if key[1] and not hooked.isdisjoint(used[key].classes)]
+            registries = _list_registries(due, used, classes)
             for group in group_keys({key: entries[key] for key in due}, partial(_list_used, used)):
                 self._deliver({key: due.pop(key) for key in group}, values, known)
             self._deliver_again(
@@ -352,10 +355,28 @@ def _list_used(used: dict[Key, _Uses], key: Key) -> list[Key]:
     return keys + [other for other in (() if key[1] else used) if other[0] == key[0]]
 
 
-def _has_hook_among(kind: type, classes: set[type]) -> bool:
-    """Return whether creating a class runs the code of one of these classes."""
-    bases = (base for base in kind.__mro__[1:] if "__init_subclass__" in vars(base))
-    return type(kind) in classes or not classes.isdisjoint(bases)
+def _list_registries(
+    due: Mapping[Key, Content], used: dict[Key, _Uses], classes: set[type]
+) -> list[Key]:
+    """Return the due keys whose values refer to a new class, and which its hooks can reach."""
+    hooked, hooks = set[type](), set[Key]()
+    for kind in classes:
+        if (name_class(kind), CLASS) in due:
+            keys: set[Key] = {
+                (name_class(base), "__init_subclass__") for base in classes & {*kind.__mro__[1:]}
+            }
+            keys |= {(name_class(meta), CLASS) for meta in classes & {type(kind)}}
+            if found := keys & used.keys():
+                hooked.add(kind)
+                hooks |= found
+    reached = {key for hook in hooks for key in list_reachable(hook, partial(_list_used, used))}
+    return [
+        key
+        for key in due
+        if key[1] != CLASS
+        and (key in reached or isinstance(key[0], bytes))  # a hook gets the class as its argument
+        and not hooked.isdisjoint(used[key].classes)
+    ]
 
 
 def _origin_of(namespace: Mapping[str, Any]) -> int:

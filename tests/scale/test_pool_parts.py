@@ -202,6 +202,13 @@ def test_registry_holds_the_classes_themselves(run, call, base, registry, first)
     assert call("C.value and list_kinds() == [A, B, C]")
 
 
+def test_instances_that_no_hook_can_reach_are_sent_once(pool, run, call):
+    run("class Base:\n def __init_subclass__(cls): cls.tag = cls.__name__\nclass Row(Base): pass")
+    run("ROWS = [Row()]")
+    assert call("ROWS[0].tag") == "Row"
+    assert len(list_deliveries(pool)) == 1
+
+
 def test_hook_of_a_base_that_refers_to_its_subclass_runs_on_the_node(run, call):
     run("import logging\nKINDS = []")
     hook = "KINDS.append(cls); logging.getLogger(cls.__name__).setLevel(7)"
