@@ -144,7 +144,11 @@ def test_uwsgi_recycles_its_workers_and_stops(unit, name, tmp_path, options):
         assert len(set(pids)) == 3
         assert set(forks) == {"0" if options == "--lazy-apps" else "1"}
         if release == "new":
-            assert get("/bill") == "new"
+            assert [get("/bill"), get("/bill")] == ["new", "new"]  # the first ends its worker
+        # uWSGI calls `exit` in its signal handler. With any application, that deadlocks a worker
+        # that is inside `malloc`, so the worker must be idle, and not being recycled.
+        served = 5 if release == "old" else 12
+        eventually(lambda n=served: unit.log.count("] GET /") == n, "the last request has ended")
         server.send_signal(signal.SIGINT)
         assert server.wait(TIMEOUT_S) == 0
         remove_container(unit, name)
