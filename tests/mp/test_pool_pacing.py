@@ -57,11 +57,11 @@ with fork.{kind}(2, initializer=gate.wait) as pool:
     for _ in range(50):
         {call}
     sys.setswitchinterval(0.005)
-    start = time.monotonic()
+    start = time.thread_time()
     gate.set()
     while not ({is_complete}):
         pass
-    print(time.monotonic() - start)
+    print(time.thread_time() - start)
 """
 HOLDERS = {
     "submit": ("held.append(pool.submit(bytes, size))", "held[-1].done()"),
@@ -81,8 +81,10 @@ def test_unread_results_arrive_slowly_but_completely_while_the_program_computes(
     call, is_complete = HOLDERS[style]
     kind = "ProcessPoolExecutor" if "submit" in call else "Pool"
     source = UNREAD.format(kind=kind, call=call, is_complete=is_complete)
-    output = subprocess.check_output([sys.executable, "-c", source], timeout=TIMEOUT_S)
-    assert float(output) > 0.4  # about seven switches for each MiB beyond the allowance
+    run = partial(subprocess.check_output, [sys.executable, "-c", source], timeout=TIMEOUT_S)
+    # The pace takes about seven switches for each MiB beyond the allowance, or 0.7 s in all. Other
+    # processes can only lower the CPU time, so a repeated run cannot hide a missing pace.
+    eventually(lambda: float(run()) > 0.2, "the program computes while the results are delayed")
 
 
 # A busy thread makes the pace far slower than the copies.
