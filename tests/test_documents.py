@@ -32,8 +32,6 @@ PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob
 METRIC = ("docs/reference/metrics.md", "Counter")  # there it is the metric, not the named counter
 TARGETS = "benches/targets.md"
 README_LINES_MAX = 220
-# Dask logs this if a program's exit ends its local worker before a batch's result is released.
-UNRELEASED_RESULT = re.compile(r".* - WARNING - Removing worker .* already computed task.*\n")
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 
 
@@ -72,8 +70,7 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(page, name, tmp_path):
                 [sys.executable, program], cwd=tmp_path, env=environment(),
                 capture_output=True, text=True, timeout=100, check=False,
             )  # fmt: skip
-        errors = UNRELEASED_RESULT.sub("", LATE_HEARTBEAT.sub("", ran.stderr))
-        assert (ran.returncode, errors) == (0, "")
+        assert (ran.returncode, LATE_HEARTBEAT.sub("", ran.stderr)) == (0, "")
         output += ran.stdout
     assert output == "".join(blocks(page, "text"))
     await_removal(name)
