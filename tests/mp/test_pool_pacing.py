@@ -82,8 +82,8 @@ def test_unread_results_arrive_slowly_but_completely_while_the_program_computes(
     kind = "ProcessPoolExecutor" if "submit" in call else "Pool"
     source = UNREAD.format(kind=kind, call=call, is_complete=is_complete)
     run = partial(subprocess.check_output, [sys.executable, "-c", source], timeout=TIMEOUT_S)
-    # The pace takes about seven switches for each MiB beyond the allowance, or 0.7 s in all. Other
-    # processes can only lower the CPU time, so a repeated run cannot hide a missing pace.
+    # The pace takes about seven switches for each MiB beyond the allowance, or 0.7 s in all. Load
+    # can lower that CPU time. Without a pace it stays below 0.1 s, so repeating hides no fault.
     eventually(lambda: float(run()) > 0.2, "the program computes while the results are delayed")
 
 
