@@ -30,12 +30,14 @@ from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
 from dsm_native.scale.node_state import CLASS, Key
 from dsm_native.scale.stored_values import ValueStore
 from dsm_native.shipping.frames import FrameInternals
-from dsm_native.shipping.pickling import Extension
+from dsm_native.shipping.packing import Parts
+from dsm_native.shipping.pickling import Extension, Finders
 
 OUTDATED_MAX, OUTDATED_BYTES_MAX = 16, 1 << 26  # of the deliveries that one holder retains
 CHECK_RATIO_MAX = 2  # of the bytes of a holder that is not in the call, to those of the new values
 ALONE_BYTES_MIN = 1 << 20  # of a value that gets its own delivery
 _numbers = itertools.count(1)
+ListUsed = Callable[[Key], list[Key]]  # returns the keys to which a value refers
 
 
 class Delivery:
@@ -50,6 +52,13 @@ class Delivery:
         self.keys: list[Key] = []
         self.parents: list[Delivery] = []
         self.sources: dict[int, Delivery] = {}
+
+
+def create_delivery(parts: Parts, needs: Needs, store: ValueStore, number: int = 0) -> Delivery:
+    """Store a pickle as a delivery that has no keys or parents yet."""
+    return Delivery(
+        number or next(_numbers), store.store(parts, needs), needs, sum(map(len, parts))
+    )
 
 
 class Content(NamedTuple):
@@ -117,6 +126,7 @@ class Draft:
 
     Attributes:
         parents: The deliveries to load first, in addition to those to which the pickle refers.
+        finders: See `pickled`.
     """
 
     def __init__(
@@ -128,6 +138,7 @@ class Draft:
     ) -> None:
         self._entries, self._values, self._is_unchanged = entries, values, is_unchanged
         self._due, self.parents = due, set[Delivery]()
+        self.finders: Finders = {}
         self._checked = set(values)
         self._classes: dict[int, tuple[int, Delivery]] = {}  # the place of each, by id
 
@@ -195,12 +206,15 @@ class Draft:
             extension=lambda value, by_value: self._frames.reduce(value) or reduce(value, by_value),
             arrays=(lambda _: None) if self._frames.copied else None,  # rules out the plain pickler
             references=placer.start,
+            finders=self.finders,
         )
-        delivery = Delivery(number, store.store(parts, needs), needs, sum(map(len, parts)))
+        delivery = create_delivery(parts, needs, store, number)
         self.parents.update(
             one for place, one in self._classes.values() if place in placer.referred
         )
-        delivery.keys, delivery.parents = [*self._due], [*self.parents.union(sources.values())]
+        parents = self.parents.union(sources.values())
+        implied = {one for parent in parents for one in parent.parents}  # for a short manifest
+        delivery.keys, delivery.parents = [*self._due], [*parents - implied]
         for parent in delivery.parents:
             sources |= parent.sources
         delivery.sources = sources
@@ -229,7 +243,7 @@ class Draft:
                 entry.originals.add(holder.version)
 
 
-def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> list[list[Key]]:
+def group_keys(due: dict[Key, Entry], list_used: ListUsed) -> list[list[Key]]:
     """Divide keys into deliveries, which a node binds in their order.
 
     A changed value precedes the values that use it, because unpickling those may run methods. A
@@ -241,7 +255,7 @@ def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> 
     for key, entry in due.items():
         is_large = entry.size >= ALONE_BYTES_MIN
         is_early = len(due) > 1 and (is_large or not entry.is_first)
-        needed = due.keys() & list_reachable(key, list_used) if is_early else ()
+        needed = due.keys() & list_reachable([key], list_used) if is_early else ()
         if needed and not any((owner, CLASS) in due for owner, _ in needed):
             groups.setdefault((len(needed), entry.version if is_large else 0), []).append(key)
         else:
@@ -249,9 +263,9 @@ def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> 
     return [*(groups[rank] for rank in sorted(groups)), last]
 
 
-def list_reachable(key: Key, list_used: Callable[[Key], list[Key]]) -> set[Key]:
-    """Return the key and all keys that its value uses, directly or indirectly."""
-    found, waiting = set(), [key]
+def list_reachable(keys: Iterable[Key], list_used: ListUsed) -> set[Key]:
+    """Return the keys and all that their values use, directly or indirectly."""
+    found, waiting = set(), [*keys]
     while waiting:
         if (one := waiting.pop()) not in found:
             found.add(one)

@@ -170,8 +170,7 @@ class PoolState(Namespaces):
 
     def apply(self, pickled_manifest: bytes) -> None:
         """Give the globals and classes the versions of a manifest."""
-        for attributes in self.own_classes.values():  # other pools may use the same classes
-            attributes.restore()
+        self._restore_classes()  # other pools may use the same classes
         if pickled_manifest != self._pickled_manifest:
             self._pickled_manifest, self._definitions = b"", []
             self._manifest = manifest = pickle.loads(pickled_manifest)
@@ -209,7 +208,10 @@ class PoolState(Namespaces):
         parents = [self._loaded[parent] for parent in numbers]
         try:
             self.initialized = False
-            values = self.load(load_stored, stored, self._find_part if parents else None)
+            if keys:
+                values = self.load(load_stored, stored, self._find_part if parents else None)
+            else:
+                values = [self._create_classes(stored)]
         except Exception as error:
             vars(error)[UNLOADED] = number
             raise
@@ -222,6 +224,17 @@ class PoolState(Namespaces):
         values += values.pop()
         loaded = self._loaded[number] = _Loaded(values, parents)
         return loaded
+
+    def _create_classes(self, prelude: Stored) -> list[type]:
+        """Load a prelude (class_hooks.py), and return its new classes."""
+        try:
+            return list(namespaces.load_apart(load_stored, prelude)[1])
+        finally:
+            self._restore_classes()
+
+    def _restore_classes(self) -> None:
+        for attributes in self.own_classes.values():
+            attributes.restore()
 
     def _find_part(self, place: int) -> Any:
         return self._loaded[place // PLACES].values[place % PLACES]
@@ -309,6 +322,13 @@ def find_received(key: Key) -> Any:
     assert isinstance(state, PoolState)
     number, index, _, _ = next(one for one in state._manifest.places if one[2] == key)
     return state._load(number).values[index]
+
+
+def create_carried(prelude: Stored, *_definition: object) -> type:
+    """Return the one class of a prelude that an item carries."""
+    state = namespaces.find_active()[0]
+    assert isinstance(state, PoolState)
+    return state._create_classes(prelude)[0]
 
 
 _states: dict[str, PoolState] = {}

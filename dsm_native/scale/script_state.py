@@ -10,7 +10,8 @@ therefore holds none of them, and only refers to the script's classes and top-le
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
-  manifest has grown GROWTHS_MAX times, the items carry new ones themselves.
+  manifest has grown GROWTHS_MAX times, the items carry new ones themselves. The exception is a
+  class whose definition has changed the globals (class_hooks.py).
 """
 
 from __future__ import annotations
@@ -19,13 +20,22 @@ import contextlib
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import cache, partial
 from types import FunctionType
 from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
+from dsm_native.scale.class_hooks import (
+    carry_prelude,
+    deliver_prelude,
+    key_of_class,
+    list_exposed,
+    list_finders,
+    list_hook_owners,
+    list_roots,
+)
 from dsm_native.scale.deliveries import (
     Content,
     Delivery,
@@ -51,7 +61,7 @@ from dsm_native.scale.node_state import (
 from dsm_native.scale.stored_values import ValueStore, digest_parts
 from dsm_native.shipping.namespaces import ORIGIN
 from dsm_native.shipping.packing import Parts
-from dsm_native.shipping.pickling import is_dispatcher, is_pickled_by_value, known_by_name
+from dsm_native.shipping.pickling import Finders, is_dispatcher, is_pickled_by_value, known_by_name
 from dsm_native.shipping.sharing import has_identity, is_mutable
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
@@ -68,6 +78,33 @@ class _Uses(NamedTuple):
 
     names: list[tuple[dict[str, Any], str]]
     classes: dict[type, Callable[[Any], Any]]  # with the reducer that pickles them by value
+
+    def list_keys(self) -> list[Key]:
+        return [*(_key_of(*name) for name in self.names), *map(key_of_class, self.classes)]
+
+
+class _Found:
+    """The values that a pickle refers to, directly or indirectly. `due` ones have no delivery."""
+
+    def __init__(self) -> None:
+        self.values: dict[Key, Any] = {}
+        self.due: dict[Key, Content] = {}
+        self.classes: set[type] = set()
+        self._used: dict[Key, list[Key]] = {}
+
+    def add(self, key: Key, value: Any, uses: _Uses) -> None:
+        self.values[key], self._used[key] = value, uses.list_keys()
+        if isinstance(key[0], bytes) and key[1] != CLASS:
+            self._used[key[0], CLASS].append(key)
+
+    def list_used(self, key: Key) -> list[Key]:
+        """Return the keys to which a value refers. A class refers to its attributes."""
+        return self._used.get(key, [])
+
+
+class _Prelude(NamedTuple):
+    delivery: Delivery
+    classes: list[type]  # that it creates
 
 
 class ScriptState:
@@ -106,7 +143,9 @@ class Snapshot:
     def split(self, value: Any, needs: Needs, bytes_min: int = PARCEL_BYTES_MIN) -> Parts:
         """Pickle a function, arguments or classes, and deliver the globals that they use."""
         uses = _Uses([], {})
-        parts = needs.split(value, bytes_min, extension=partial(self._reduce_part, uses))
+        finders: Finders = {}
+        extension = partial(self._reduce_part, uses, needs, finders)
+        parts = needs.split(value, bytes_min, extension=extension, finders=finders)
         if uses.names or not self._classes.issuperset(uses.classes):
             with self._state.lock:
                 self._add(uses)
@@ -114,11 +153,20 @@ class Snapshot:
 
     # ---- pickler extensions ----------------------------------------------------------------------
 
-    def _reduce_part(self, uses: _Uses, value: Any, by_value: Any) -> Any:
+    def _reduce_part(
+        self, uses: _Uses, needs: Needs, finders: Finders, value: Any, by_value: Any
+    ) -> Any:
         """Refer to top-level functions and sentinels by name, as the standard pool does."""
         place = None
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
-            return by_value(value) if type(value) is FunctionType else None  # with private globals
+            if type(value) is FunctionType:
+                return by_value(value)  # with private globals
+            owners = [one for one in list_hook_owners(value) if _is_definition(by_value(one))]
+            if not owners:
+                return None
+            if self._is_current(_Uses([], dict.fromkeys(owners, by_value))):
+                finders[value] = carry_prelude(value, self._classes, needs, self._state.store)
+                return None
         if type(value) in (FunctionType, _CACHED):
             place = _find_definition(value)
             if place and not is_pickled_by_value(str(place[0].get("__name__"))):
@@ -134,7 +182,7 @@ class Snapshot:
         """Return whether the value is a class or function that neither a module nor a node has."""
         if isinstance(value, type):
             module = getattr(sys.modules.get(value.__module__), "__dict__", {})
-            is_known = value in self._classes or (name_class(value), CLASS) in self._state.entries
+            is_known = value in self._classes or key_of_class(value) in self._state.entries
             return not is_known and module.get(value.__name__) is not value
         return (
             type(value) is FunctionType
@@ -160,47 +208,65 @@ class Snapshot:
 
     def _add(self, uses: _Uses) -> None:
         entries = self._state.entries
-        values: dict[Key, Any] = {}
-        due: dict[Key, Content] = {}
-        used: dict[Key, _Uses] = {}
-        classes: set[type] = set()
-        waiting = [uses]
-        while waiting:
-            for key, value in self._list_values(waiting.pop(), classes):
-                if key not in values and key not in self._placed:
-                    values[key] = value
-                    content, used[key] = self._check(key, value)
-                    waiting.append(used[key])
-                    if entries[key].delivery is None:
-                        due[key] = content
-        if values:
-            known = classes | self._classes
-            registries = _list_registries(due, used, classes)
-            for group in group_keys({key: entries[key] for key in due}, partial(_list_used, used)):
-                self._deliver({key: due.pop(key) for key in group}, values, known)
-            self._deliver_again(
-                [key for key in registries if is_mutable(values[key])], values, known
-            )
-            for key in values:
-                entry = entries[key]
-                assert entry.delivery is not None
-                self._placed[key] = entry.version, entry.delivery, entry.index
-            self._classes |= classes
-            self._forget_namesakes(classes)
-            self._publish()
+        found = self._walk(uses, self._placed, self._classes)
+        if self._placed and self._list_hooked(found):  # the input may have just run their hooks
+            found = self._walk(uses, (), ())
+        if not found.values:
+            return
+        hooked = self._list_hooked(found)
+        prelude = self._deliver_prelude(uses, hooked, found) if hooked else None
+        for group in group_keys({key: entries[key] for key in found.due}, found.list_used):
+            self._deliver({key: found.due.pop(key) for key in group}, found, prelude)
+        for key in found.values:
+            entry = entries[key]
+            assert entry.delivery is not None
+            self._placed[key] = entry.version, entry.delivery, entry.index
+        self._classes |= found.classes
+        self._forget_namesakes(found.classes)
+        self._publish()
 
-    def _list_values(self, uses: _Uses, classes: set[type]) -> Iterable[tuple[Key, Any]]:
+    def _is_current(self, uses: _Uses) -> bool:
+        """Return whether the manifest has the present version of all that a pickle refers to."""
+        with self._state.lock:
+            keys, entries = self._walk(uses, (), ()).values, self._state.entries
+            return all(self._placed.get(key, (0,))[0] == entries[key].version for key in keys)
+
+    def _walk(self, uses: _Uses, omitted: Container[Key], listed: Container[type]) -> _Found:
+        """Check all that a pickle refers to, except for some keys and classes."""
+        found, waiting = _Found(), [uses]
+        while waiting:
+            for key, value in self._list_values(waiting.pop(), found, listed):
+                if key not in found.values and key not in omitted:
+                    content, used = self._check(key, value)
+                    found.add(key, value, used)
+                    waiting.append(used)
+                    if self._state.entries[key].delivery is None:
+                        found.due[key] = content
+        return found
+
+    def _list_values(
+        self, uses: _Uses, found: _Found, listed: Container[type]
+    ) -> Iterable[tuple[Key, Any]]:
         for namespace, name in uses.names:
             self._namespaces[_origin_of(namespace)] = namespace
             if (value := namespace.get(name, _ABSENT)) is not _ABSENT:
                 yield _key_of(namespace, name), value
         for kind, by_value in uses.classes.items():
-            if kind not in classes and kind not in self._classes:
-                classes.add(kind)
+            if kind not in found.classes and kind not in listed:
+                found.classes.add(kind)
                 token = name_class(kind)
                 yield (token, CLASS), kind
                 attributes = by_value(kind)[2][0]
                 yield from (((token, n), one) for n, one in attributes.items() if n != "_abc_impl")
+
+    def _list_hooked(self, found: _Found) -> list[type]:
+        """Return the new classes whose creation runs the script's code."""
+        return [
+            kind
+            for kind in found.classes
+            if key_of_class(kind) in found.due
+            and any(one in found.classes or one in self._classes for one in list_hook_owners(kind))
+        ]
 
     def _check(self, key: Key, value: Any) -> tuple[Content, _Uses]:
         """Give the key a new version if the script has changed it."""
@@ -284,8 +350,22 @@ class Snapshot:
 
     # ---- delivering ------------------------------------------------------------------------------
 
-    def _deliver(self, due: dict[Key, Content], values: dict[Key, Any], classes: set[type]) -> None:
-        entries = self._state.entries
+    def _deliver_prelude(self, uses: _Uses, hooked: list[type], found: _Found) -> _Prelude:
+        entries, values = self._state.entries, found.values
+        for key in list_exposed(hooked, found.due.__contains__, found.list_used) & values.keys():
+            if not entries[key].is_first:  # as after the script has run the hook
+                found.due[key], _ = self._measure(key, values[key])
+                entries[key] = Entry(values[key], found.due[key], is_first=False)
+        needed = list_reachable(map(key_of_class, hooked), found.list_used) & values.keys()
+        roots = [values[key] for key in list_roots(uses.list_keys(), needed, found.list_used)]
+        classes = {values[key]: entries[key].delivery for key in needed if key[1] == CLASS}
+        known = {kind: delivery for kind, delivery in classes.items() if delivery}
+        new = [kind for kind in classes if kind not in known]
+        needs = Needs(self._state.engine)
+        return _Prelude(deliver_prelude(roots, new, known, needs, self._state.store), new)
+
+    def _deliver(self, due: dict[Key, Content], found: _Found, prelude: _Prelude | None) -> None:
+        entries, values = self._state.entries, found.values
         draft = Draft(entries, values, due, self._is_unchanged)
         while outdated := draft.choose_holders():
             for key in outdated:
@@ -299,9 +379,12 @@ class Snapshot:
             for key in values
             if (delivery := entries[key].delivery) is not None
         }
-        for kind in classes:
-            if place := places.get((name_class(kind), CLASS)):
+        for kind in found.classes | self._classes:
+            if place := places.get(key_of_class(kind)):
                 draft.refer_to_class(kind, *place)
+        if prelude:
+            draft.parents.add(prelude.delivery)
+            draft.finders = list_finders(prelude.classes)
         if any(not name for _, name in due):  # unpickling an instance may run its methods
             draft.parents.update(delivery for delivery, _ in places.values())
 
@@ -316,19 +399,6 @@ class Snapshot:
             values[key] if key[1] else Deferred(register_class, key[0], values[key]) for key in due
         ]
         draft.deliver(listed, Needs(self._state.engine), self._state.store, reduce)
-
-    def _deliver_again(self, keys: list[Key], values: dict[Key, Any], classes: set[type]) -> None:
-        """Replace the values that the hooks of new classes may have changed on a node.
-
-        If a base refers to its subclass, as through a registry, cloudpickle creates that subclass
-        twice. The hook then registers the empty duplicate.
-        """
-        entries, due = self._state.entries, {}
-        for key in keys:
-            due[key], _ = self._measure(key, values[key])
-            entries[key] = Entry(values[key], due[key], entries[key].is_first)
-        if due:
-            self._deliver(due, values, classes)
 
     def _publish(self) -> None:
         deliveries = list_ancestry(one for _, one, _ in self._placed.values())
@@ -345,38 +415,6 @@ class Snapshot:
         )
         needs = Needs(self._state.engine, *(one.needs for one in deliveries.values()))
         self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
-
-
-def _list_used(used: dict[Key, _Uses], key: Key) -> list[Key]:
-    """Return the keys to which a value refers. A class refers to its attributes."""
-    names, classes = used.get(key, _Uses([], {}))
-    keys: list[Key] = [_key_of(*name) for name in names]
-    keys += [(name_class(kind), CLASS) for kind in classes]
-    return keys + [other for other in (() if key[1] else used) if other[0] == key[0]]
-
-
-def _list_registries(
-    due: Mapping[Key, Content], used: dict[Key, _Uses], classes: set[type]
-) -> list[Key]:
-    """Return the due keys whose values refer to a new class, and which its hooks can reach."""
-    hooked, hooks = set[type](), set[Key]()
-    for kind in classes:
-        if (name_class(kind), CLASS) in due:
-            keys: set[Key] = {
-                (name_class(base), "__init_subclass__") for base in classes & {*kind.__mro__[1:]}
-            }
-            keys |= {(name_class(meta), CLASS) for meta in classes & {type(kind)}}
-            if found := keys & used.keys():
-                hooked.add(kind)
-                hooks |= found
-    reached = {key for hook in hooks for key in list_reachable(hook, partial(_list_used, used))}
-    return [
-        key
-        for key in due
-        if key[1] != CLASS
-        and (key in reached or isinstance(key[0], bytes))  # a hook gets the class as its argument
-        and not hooked.isdisjoint(used[key].classes)
-    ]
 
 
 def _origin_of(namespace: Mapping[str, Any]) -> int:

@@ -57,6 +57,7 @@ from dsm_native.shipping.import_guard import being_imported
 Extension = Callable[[Any, Callable[[Any], Any]], Any]
 _StartReferences = Callable[[], Callable[[Any], Any]]
 Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
+Finders = dict[type, Callable[..., type]]
 
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
@@ -84,6 +85,7 @@ def pickled(
     observer: shared_views.Reducer | None = None,
     tables: Any = None,
     references: _StartReferences | None = None,
+    finders: Finders | None = None,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -100,6 +102,7 @@ def pickled(
         observer: Called with each object that is not of a built-in type, and may reduce it.
         tables: The `Tables` that provide the pickles of large globals.
         references: Returns the pickler's `persistent_id`, whenever pickling starts or restarts.
+        finders: For some classes, the function that the receiver calls instead of creating them.
     """
     if not shared_views.are_present():
         views = None
@@ -141,24 +144,30 @@ def pickled(
             pickler.arrays, pickler.by_value, pickler.unfinished = arrays, by_value, set()
             pickler.extension, pickler.shared, pickler.views = extension, shared, views
             pickler.containers, pickler.tables = containers.reducers(False), tables
+            pickler.finders = {} if finders is None else finders
             if references is not None:
                 pickler.persistent_id = references()
             pickler.dump(value)
             if tables is not None:
                 tables.check_sharing(pickler)
         except Exception as error:
-            if not isinstance(error, UsageError) and not inheritance.is_refused(error):
-                _name_global(value, error)
-            inheritance.advise(error)
-            if _encoded_names:
-                error.add_note(
-                    f"{', '.join(sorted(_unimportable))} ran tasks or created an actor while it "
-                    "was imported, so its definitions are pickled by value; to let nodes import "
-                    'them, move those calls under `if __name__ == "__main__":`, into a function or '
-                    "into another module"
-                )
+            _add_advice(value, error)
             raise
         return file.getvalue()
+
+
+def _add_advice(value: Any, error: Exception) -> None:
+    """Add notes to the error of a value that could not be pickled."""
+    if not isinstance(error, UsageError) and not inheritance.is_refused(error):
+        _name_global(value, error)
+    inheritance.advise(error)
+    if _encoded_names:
+        error.add_note(
+            f"{', '.join(sorted(_unimportable))} ran tasks or created an actor while it "
+            "was imported, so its definitions are pickled by value; to let nodes import "
+            'them, move those calls under `if __name__ == "__main__":`, into a function or '
+            "into another module"
+        )
 
 
 def _reduce_by_either(first: shared_views.Reducer, second: shared_views.Reducer, value: Any) -> Any:
@@ -364,6 +373,7 @@ class _Pickler(_DefinitionPickler):
     views: shared_views.Reducer | None
     containers: containers.Reducers
     tables: Any
+    finders: Finders
     unfinished: set[int]  # the identities of the classes whose attributes are being pickled
 
     def reducer_override(self, value: Any) -> Any:
@@ -409,7 +419,7 @@ class _Pickler(_DefinitionPickler):
         make, arguments, (*state, number), *others = reduction
         self.unfinished.add(id(cls))
         last = _ReportingInt(number, functools.partial(self.unfinished.discard, id(cls)))
-        return make, arguments, (*state, last), *others
+        return self.finders.get(cls, make), arguments, (*state, last), *others
 
     def _is_method_of_unfinished_class(self, value: Any) -> bool:
         """A class may hold its bound methods, as pydantic's do, and cannot look them up yet.

@@ -183,39 +183,6 @@ def test_series_of_one_column_are_sent_once_and_stay_apart(main, pool, run, call
     assert sum(one.size for one in list_deliveries(pool)) < 5 * len(pickle.dumps(main.FRAME))
 
 
-@pytest.mark.parametrize("first", ["A", "B", "Base"])
-@pytest.mark.parametrize("registry", ["KINDS", "Base.kinds", "NESTED['kinds'].parts"])
-@pytest.mark.parametrize(
-    "base",
-    [
-        "class Base:\n def __init_subclass__(cls): list_kinds().append(cls)",
-        "class Meta(type):\n def __init__(cls, _, bases, __): bases and list_kinds().append(cls)\n"
-        "class Base(metaclass=Meta): pass",
-    ],
-)
-def test_registry_holds_the_classes_themselves(run, call, base, registry, first):
-    run(f"KINDS, NESTED = [], {{'kinds': Box()}}\ndef list_kinds(): return {registry}")
-    run(f"{base}\nBase.kinds = []\nclass A(Base): value = 1\nclass B(A): value = 2")
-    assert call(f"bool({first})")
-    assert call("list_kinds() == [A, B] and [one.value for one in list_kinds()]") == [1, 2]
-    run("class C(B): value = 3")
-    assert call("C.value and list_kinds() == [A, B, C]")
-
-
-def test_instances_that_no_hook_can_reach_are_sent_once(pool, run, call):
-    run("class Base:\n def __init_subclass__(cls): cls.tag = cls.__name__\nclass Row(Base): pass")
-    run("ROWS = [Row()]")
-    assert call("ROWS[0].tag") == "Row"
-    assert len(list_deliveries(pool)) == 1
-
-
-def test_hook_of_a_base_that_refers_to_its_subclass_runs_on_the_node(run, call):
-    run("import logging\nKINDS = []")
-    hook = "KINDS.append(cls); logging.getLogger(cls.__name__).setLevel(7)"
-    run(f"class Base:\n def __init_subclass__(cls): {hook}\nclass Hooked(Base): pass")
-    assert call("logging.getLogger(Hooked.__name__).level") == 7
-
-
 def test_subclass_of_a_frame_keeps_its_type(main, run, call):
     main.pd = pytest.importorskip("pandas")
     run("class Sales(pd.DataFrame): pass\nRAW = pd.DataFrame({'a': [1, 2]}, dtype='Int64')")

@@ -1,0 +1,142 @@
+"""A node runs the hooks of the script's classes, but they do not change a `HostsPool`'s state."""
+
+import os
+import signal
+import sys
+
+import pytest
+from dask_hosts import shared_host
+
+from dsm_native.scale import HostsPool, script_state
+
+TABLES = """
+NAMES, INDEX, SCALES, COUNT, CALLS = [], {}, {}, 0, []
+class Base:
+    seen, count = [], 0
+    def __init_subclass__(cls, scale=1):
+        global COUNT
+        NAMES.append(cls.__name__)
+        INDEX[cls.__name__], SCALES[cls.__name__] = len(INDEX), scale
+        cls.seen.append(cls.__name__)
+        COUNT += 1
+    def note(self):
+        CALLS.append(INDEX[type(self).__name__])
+        return CALLS
+class A(Base, scale=10): pass
+class B(Base): pass
+SEEN = Base.seen
+def describe(_): return NAMES, INDEX, SCALES, COUNT, SEEN, SEEN is Base.seen
+"""
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with shared_host() as started:
+        yield started
+
+
+@pytest.fixture
+def pool(hosts):
+    with HostsPool(hosts.client, cluster=hosts.names[0], nodes=1, linger=0) as opened:
+        yield opened
+
+
+@pytest.fixture
+def main():
+    return type(sys)("__main__")
+
+
+@pytest.fixture
+def run(main):
+    return lambda statements: exec(statements, vars(main))
+
+
+@pytest.fixture
+def call(pool, main):
+    return lambda expression: pool.apply(eval(f"lambda: {expression}", vars(main)))
+
+
+@pytest.mark.parametrize("first", ["A", "B", "Base"])
+@pytest.mark.parametrize("registry", ["KINDS", "Base.kinds", "NESTED['kinds'][0]"])
+@pytest.mark.parametrize(
+    "base",
+    [
+        "class Base:\n def __init_subclass__(cls): list_kinds().append(cls)",
+        "class Base:\n def __init_subclass__(cls): cls.register()\n"
+        " @classmethod\n def register(cls): list_kinds().append(cls)",
+        "class Meta(type):\n def __init__(cls, _, bases, __): bases and list_kinds().append(cls)\n"
+        "class Base(metaclass=Meta): pass",
+    ],
+)
+def test_registry_holds_the_classes_themselves(run, call, base, registry, first):
+    run(f"KINDS, NESTED = [], {{'kinds': [[]]}}\ndef list_kinds(): return {registry}")
+    run(f"{base}\nBase.kinds = []\nclass A(Base): value = 1\nclass B(A): value = 2")
+    assert call(f"bool({first})")
+    assert call("list_kinds() == [A, B] and [one.value for one in list_kinds()]") == [1, 2]
+    run("class C(B): value = 3")
+    assert call("C.value and list_kinds() == [A, B, C]")
+
+
+def test_hook_of_a_base_that_refers_to_its_subclass_runs_on_the_node(run, call):
+    run("import logging\nKINDS = []")
+    hook = "KINDS.append(cls); logging.getLogger(cls.__name__).setLevel(7)"
+    run(f"class Base:\n def __init_subclass__(cls): {hook}\nclass Hooked(Base): pass")
+    assert call("logging.getLogger(Hooked.__name__).level") == 7
+
+
+@pytest.mark.parametrize("first", ["0", "NAMES", "Base.count", "A.count"])
+def test_tables_that_a_hook_fills_are_the_scripts(pool, main, run, call, first):
+    run(TABLES)
+    call(first)
+    assert pool.map(main.describe, [main.A(), main.B()]) == [main.describe(0)] * 2
+    run("class C(B, scale=3): pass")
+    assert pool.map(main.describe, [main.C()]) == [main.describe(0)]
+    os.kill(call("__import__('os').getpid()"), signal.SIGKILL)
+    assert pool.map(main.describe, [main.C(), main.A()]) == [main.describe(0)] * 2
+
+
+def test_new_subclass_leaves_the_changes_of_calls(run, call):
+    run(TABLES)
+    assert call("A().note()") == [0]
+    assert call("setattr(Base, 'count', 5) or B().note()") == [0, 1]
+    run("class C(B): pass")
+    assert call("(C().note(), CALLS, Base.count)") == ([0, 1, 2], [0, 1, 2], 5)
+
+
+def test_table_is_right_if_it_arrives_before_a_class_that_the_base_refers_to(run, call):
+    hook = "KINDS.append(cls); NAMES.append(cls.__name__)"
+    run(f"KINDS, NAMES = [], []\nclass Base:\n def __init_subclass__(cls): {hook}")
+    assert call("Base.__name__") == "Base"
+    run("class A(Base): pass")
+    assert call("NAMES") == ["A"]
+    assert call("A and (NAMES, KINDS == [A])") == (["A"], True)
+
+
+def test_input_may_define_the_classes(pool, main, run):
+    run(f"{TABLES}\ndef find(item): return INDEX[type(item).__name__], len(NAMES) - len(INDEX)")
+    items = (type(f"Kind{at}", (main.Base,), {"__module__": "__main__"})() for at in range(40))
+    assert list(pool.imap(main.find, items)) == [(2 + at, 0) for at in range(40)]
+
+
+def test_items_of_many_classes_neither_change_the_tables_nor_grow_the_manifest(pool, main, run):
+    run(f"{TABLES}\ndef find(item): return item.note()[-1], len(NAMES)")
+    kinds = [type(f"Kind{at}", (main.Base,), {"__module__": "__main__"}) for at in range(100)]
+    results = pool.imap(main.find, (kind() for kind in kinds))
+    assert list(results) == [(2 + at, 102) for at in range(100)]
+    assert len(pool._session.open()[1].classes) < 2 * script_state.GROWTHS_MAX
+
+
+def test_hook_gives_an_imported_module_the_class_itself(run, call):
+    run("import logging\nKINDS = []")
+    hook = "KINDS.append(cls); logging.getLogger(cls.__name__).kind = cls"
+    run(f"class Base:\n def __init_subclass__(cls): {hook}")
+    for name in "First", "Second":
+        run(f"class {name}(Base): pass")
+        assert call("[logging.getLogger(one.__name__).kind is one for one in KINDS]")[-1]
+
+
+def test_instances_that_no_hook_can_reach_are_unpickled_once(run, call):
+    run("import sys\nclass Base:\n def __init_subclass__(cls): pass")
+    run("class Row(Base):\n def __setstate__(self, _): sys.rows = getattr(sys, 'rows', 0) + 1")
+    run("ROWS = [Row()]\nROWS[0].value = 1")
+    assert call("(len(ROWS), vars(sys).pop('rows'))") == (1, 1)
