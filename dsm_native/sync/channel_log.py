@@ -80,12 +80,14 @@ class ChannelLog:
 
     def read_names(self, saved_size: int) -> Iterator[int] | None:
         """Return the hashes of all names, or None if the log may lack one."""
-        if not self._is_original() or not saved_size <= (size := self.read_size()) < BYTES_MAX:
-            return None
-        if not size:
-            return None if self._may_be_rolled_back() else iter(())
-        with open(self.path, "rb") as file:
+        data = b""
+        # Unlike `stat`, opening the file makes NFS show what another host has appended.
+        with contextlib.suppress(FileNotFoundError), open(self.path, "rb") as file:
             data, status = file.read(BYTES_MAX), os.fstat(file.fileno())
+        if not self._is_original() or not saved_size <= len(data) < BYTES_MAX:
+            return None
+        if not data:
+            return None if self._may_be_rolled_back() else iter(())
         if len(data) % _RECORD.size or status.st_mtime_ns != status.st_ctime_ns:
             return None  # it is torn, or a tool has replaced it and set its time
         offset, token, boot = _RECORD.unpack(data[-_RECORD.size :])
