@@ -1,31 +1,34 @@
-"""Keeps the hooks of a script's classes from changing the state of a `HostsPool` a second time.
+"""Undoes what the hooks of a script's classes write to the state of a `HostsPool` on a node.
 
 A hook is a metaclass or `__init_subclass__`. The script has run it, so the globals and the class
-attributes hold its effects already. A node must still run it, for its effects on imported modules.
+attributes hold its effects already. A node runs it again when it creates the class, sometimes also
+for an empty duplicate. It must run there, and with the real globals, because it may hand classes
+or callbacks to imported modules.
 
-A *prelude* is an ordinary pickle of the new classes with hooks, with its own copies of all that
-they use. It is sent as a delivery without keys, or within an item. A node retains only the classes.
-The pickle that follows gives them their attributes without creating them, and so runs no hook.
+So a node records the state that the hook can reach, and restores that in place afterwards. It
+covers globals, closures, attributes and built-in containers. The search ends at modules and at
+objects with their own reduction, such as loggers, which may belong to a module.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import contextlib
+import operator
+from collections import OrderedDict, deque
+from collections.abc import Callable, Container, Iterable
 from functools import partial
+from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
 
-from dsm_native.scale.deliveries import Delivery, ListUsed, create_delivery, list_reachable
-from dsm_native.scale.encoding import Needs
-from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
-from dsm_native.scale.node_state import (
-    CLASS,
-    Key,
-    create_carried,
-    find_class,
-    name_class,
-    register_class,
-)
-from dsm_native.scale.stored_values import ValueStore
-from dsm_native.shipping.pickling import Finders
+from dsm_native.shipping.namespaces import ORIGIN, globals_of
+from dsm_native.shipping.pickling import is_received
+
+# Each class costs one search, which these limits keep short if its methods use large data.
+ITEMS_MAX = 2000  # of a container whose items are searched too
+OBJECTS_MAX = 20_000  # the nearest ones
+_CONTAINERS = (OrderedDict, dict, list, set, deque)
+_CONSTANTS = {int, float, str, bytes, bool, type(None)}
+_ABSENT = object()
 
 
 def list_hook_owners(kind: type) -> list[type]:
@@ -34,70 +37,100 @@ def list_hook_owners(kind: type) -> list[type]:
     return bases if type(kind) is type else [type(kind), *bases]
 
 
-def key_of_class(kind: type) -> Key:
-    """Return the key whose value is the class."""
-    return name_class(kind), CLASS
+class Record:
+    """The state that is reachable from some objects, except the `omitted` globals and classes."""
+
+    def __init__(self, roots: Iterable[Any], omitted: Container[object]) -> None:
+        self._omitted, self._restorers = omitted, list[Callable[[], None]]()
+        waiting, seen = deque(roots), dict[int, Any]()
+        while waiting and len(seen) < OBJECTS_MAX:
+            if id(value := waiting.popleft()) not in seen:
+                seen[id(value)] = value
+                waiting += [one for one in self._add(value) if type(one) not in _CONSTANTS]
+
+    def restore(self) -> None:
+        """Undo the changes since the record was made."""
+        for restore in self._restorers:
+            restore()
+
+    def _add(self, value: Any) -> Iterable[Any]:
+        """Record one object, and return those to which it refers."""
+        kind = type(value)
+        if issubclass(kind, type):
+            return (
+                self._add_class(value) if is_received(value) and value not in self._omitted else ()
+            )
+        if kind is FunctionType:
+            return self._add_function(value) if ORIGIN in value.__globals__ else ()
+        if kind is CellType:
+            with contextlib.suppress(ValueError):  # it is empty
+                self._restorers.append(
+                    partial(setattr, value, "cell_contents", value.cell_contents)
+                )
+                return [value.cell_contents]
+        if kind is MethodType:
+            return value.__func__, value.__self__
+        if kind is partial:
+            return value.func, value.args, value.keywords
+        if kind in (classmethod, staticmethod, property):
+            return [value.fget if kind is property else value.__func__]
+        items: list[Any] = []
+        if issubclass(kind, _CONTAINERS):
+            base = next(one for one in _CONTAINERS if issubclass(kind, one))
+            items = _list_items(base, value)
+            self._restorers.append(partial(_restore_items, base, value, items))
+        elif issubclass(kind, tuple):
+            items = [*tuple.__iter__(value)]
+        elif not _is_copy(kind):
+            return ()
+        attributes = [object.__getattribute__(value, "__dict__")] if kind.__dictoffset__ else []
+        return [kind, *attributes, *(items if len(items) <= ITEMS_MAX else ())]
+
+    def _add_class(self, kind: type) -> Iterable[Any]:
+        attributes = dict(vars(kind))
+        self._restorers.append(partial(_restore_attributes, kind, attributes))
+        return [type(kind), *kind.__bases__, *attributes.values()]
+
+    def _add_function(self, function: FunctionType) -> Iterable[Any]:
+        namespace, found = function.__globals__, [*(function.__closure__ or ())]
+        for name in globals_of(function.__code__):
+            value = namespace.get(name, _ABSENT)
+            if value is not _ABSENT and (namespace[ORIGIN], name) not in self._omitted:
+                self._restorers.append(partial(namespace.__setitem__, name, value))
+                found.append(value)
+        return [*found, function.__defaults__, function.__kwdefaults__, vars(function) or None]
 
 
-def list_finders(classes: Iterable[type]) -> Finders:
-    """Return the functions by which a pickle finds these classes instead of creating them."""
-    return {kind: partial(_find, name_class(kind)) for kind in classes}
+def _is_copy(kind: Any) -> bool:
+    """Return whether unpickling an instance gives a new object."""
+    is_plain = kind.__reduce_ex__ is object.__reduce_ex__ and kind.__reduce__ is object.__reduce__
+    return (
+        is_received(kind)
+        or kind is SimpleNamespace
+        or (is_plain and not issubclass(kind, ModuleType))
+    )
 
 
-def _find(token: bytes, *_definition: object) -> type:
-    return find_class(token)
+def _list_items(base: Any, container: Any) -> list[Any]:
+    """Return the items, or the keys and then the values. No method of a subclass runs."""
+    return [*base.__iter__(container), *(base.values(container) if issubclass(base, dict) else ())]
 
 
-def list_roots(start: list[Key], needed: set[Key], list_used: ListUsed) -> list[Key]:
-    """Return the `needed` keys in the order in which a pickle of the whole call would meet them.
-
-    That order decides what a hook sees if a base refers to its subclass, as through a registry.
-    """
-    roots, seen, waiting = [], set(), start[::-1]
-    while waiting:
-        if (key := waiting.pop()) not in seen:
-            seen.add(key)
-            if key in needed:
-                roots.append(key)
-            else:
-                waiting += list_used(key)[::-1]
-    return roots
+def _restore_items(base: Any, container: Any, items: list[Any]) -> None:
+    present = _list_items(base, container)
+    if len(present) == len(items) and all(map(operator.is_, present, items)):
+        return
+    base.clear(container)
+    if issubclass(base, dict):
+        for key, value in zip(items, items[len(items) // 2 :], strict=False):
+            base.__setitem__(container, key, value)
+    else:
+        (set.update if base is set else base.extend)(container, items)
 
 
-def list_exposed(hooked: list[type], is_new: Callable[[Key], bool], used: ListUsed) -> set[Key]:
-    """Return the retained keys that a hook can change in spite of the prelude.
-
-    If a delivered class refers to its new subclass, the subclass is created before that class has
-    got the prelude's attributes.
-    """
-    new, exposed = {*map(key_of_class, hooked)}, set[Key]()
-    owners = {key_of_class(owner) for kind in hooked for owner in list_hook_owners(kind)}
-    for owner in owners:
-        if not is_new(owner) and new & (reached := list_reachable([owner], used)):
-            exposed |= reached
-    return {key for key in exposed if key[1] != CLASS and not is_new(key)}
-
-
-def deliver_prelude(
-    roots: list[object],
-    new: list[type],
-    known: dict[type, Delivery],
-    needs: Needs,
-    store: ValueStore,
-) -> Delivery:
-    """Pickle and store a prelude. `new` and `known` are the classes that `roots` refer to."""
-    created = [Deferred(register_class, name_class(kind), kind) for kind in new]
-    parts = needs.split((roots, created), PARCEL_BYTES_MIN, finders=list_finders(known))
-    prelude = create_delivery(parts, needs, store)
-    prelude.parents = [*{*known.values()}]
-    for parent in prelude.parents:
-        prelude.sources |= parent.sources
-    return prelude
-
-
-def carry_prelude(
-    kind: type, known: Iterable[type], needs: Needs, store: ValueStore
-) -> Callable[..., type]:
-    """Store the prelude of a class that an item carries, and return the function that loads it."""
-    parts = needs.split(((), [kind]), PARCEL_BYTES_MIN, finders=list_finders(known))
-    return partial(create_carried, store.store(parts, needs))
+def _restore_attributes(kind: type, attributes: dict[str, Any]) -> None:
+    for name in vars(kind).keys() - attributes.keys():
+        type.__delattr__(kind, name)
+    for name, value in attributes.items():
+        if vars(kind).get(name, _ABSENT) is not value:
+            type.__setattr__(kind, name, value)

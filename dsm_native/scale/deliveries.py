@@ -30,14 +30,12 @@ from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
 from dsm_native.scale.node_state import CLASS, Key
 from dsm_native.scale.stored_values import ValueStore
 from dsm_native.shipping.frames import FrameInternals
-from dsm_native.shipping.packing import Parts
-from dsm_native.shipping.pickling import Extension, Finders
+from dsm_native.shipping.pickling import Extension
 
 OUTDATED_MAX, OUTDATED_BYTES_MAX = 16, 1 << 26  # of the deliveries that one holder retains
 CHECK_RATIO_MAX = 2  # of the bytes of a holder that is not in the call, to those of the new values
 ALONE_BYTES_MIN = 1 << 20  # of a value that gets its own delivery
 _numbers = itertools.count(1)
-ListUsed = Callable[[Key], list[Key]]  # returns the keys to which a value refers
 
 
 class Delivery:
@@ -52,13 +50,6 @@ class Delivery:
         self.keys: list[Key] = []
         self.parents: list[Delivery] = []
         self.sources: dict[int, Delivery] = {}
-
-
-def create_delivery(parts: Parts, needs: Needs, store: ValueStore, number: int = 0) -> Delivery:
-    """Store a pickle as a delivery that has no keys or parents yet."""
-    return Delivery(
-        number or next(_numbers), store.store(parts, needs), needs, sum(map(len, parts))
-    )
 
 
 class Content(NamedTuple):
@@ -126,7 +117,6 @@ class Draft:
 
     Attributes:
         parents: The deliveries to load first, in addition to those to which the pickle refers.
-        finders: See `pickled`.
     """
 
     def __init__(
@@ -138,7 +128,6 @@ class Draft:
     ) -> None:
         self._entries, self._values, self._is_unchanged = entries, values, is_unchanged
         self._due, self.parents = due, set[Delivery]()
-        self.finders: Finders = {}
         self._checked = set(values)
         self._classes: dict[int, tuple[int, Delivery]] = {}  # the place of each, by id
 
@@ -194,7 +183,7 @@ class Draft:
         self._classes[id(kind)] = delivery.number * PLACES + index, delivery
 
     def deliver(
-        self, listed: list[Any], needs: Needs, store: ValueStore, reduce: Extension
+        self, listed: list[Any], needs: Needs, store: ValueStore, reduce: Extension, **options: Any
     ) -> None:
         """Pickle and store one object for each due key, and record the places in the entries."""
         sources, number = self._take_places(), next(_numbers)
@@ -206,9 +195,9 @@ class Draft:
             extension=lambda value, by_value: self._frames.reduce(value) or reduce(value, by_value),
             arrays=(lambda _: None) if self._frames.copied else None,  # rules out the plain pickler
             references=placer.start,
-            finders=self.finders,
+            **options,
         )
-        delivery = create_delivery(parts, needs, store, number)
+        delivery = Delivery(number, store.store(parts, needs), needs, sum(map(len, parts)))
         self.parents.update(
             one for place, one in self._classes.values() if place in placer.referred
         )
@@ -243,7 +232,7 @@ class Draft:
                 entry.originals.add(holder.version)
 
 
-def group_keys(due: dict[Key, Entry], list_used: ListUsed) -> list[list[Key]]:
+def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> list[list[Key]]:
     """Divide keys into deliveries, which a node binds in their order.
 
     A changed value precedes the values that use it, because unpickling those may run methods. A
@@ -255,7 +244,7 @@ def group_keys(due: dict[Key, Entry], list_used: ListUsed) -> list[list[Key]]:
     for key, entry in due.items():
         is_large = entry.size >= ALONE_BYTES_MIN
         is_early = len(due) > 1 and (is_large or not entry.is_first)
-        needed = due.keys() & list_reachable([key], list_used) if is_early else ()
+        needed = due.keys() & list_reachable(key, list_used) if is_early else ()
         if needed and not any((owner, CLASS) in due for owner, _ in needed):
             groups.setdefault((len(needed), entry.version if is_large else 0), []).append(key)
         else:
@@ -263,9 +252,9 @@ def group_keys(due: dict[Key, Entry], list_used: ListUsed) -> list[list[Key]]:
     return [*(groups[rank] for rank in sorted(groups)), last]
 
 
-def list_reachable(keys: Iterable[Key], list_used: ListUsed) -> set[Key]:
-    """Return the keys and all that their values use, directly or indirectly."""
-    found, waiting = set(), [*keys]
+def list_reachable(key: Key, list_used: Callable[[Key], list[Key]]) -> set[Key]:
+    """Return the key and all keys that its value uses, directly or indirectly."""
+    found, waiting = set(), [key]
     while waiting:
         if (one := waiting.pop()) not in found:
             found.add(one)

@@ -31,6 +31,7 @@ from dsm_native._native.tasks.part_tables import PLACES
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.scale.boards import Board
+from dsm_native.scale.class_hooks import Record
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
 from dsm_native.scale.parcels import load_stored
 from dsm_native.shipping import definitions, namespaces
@@ -170,7 +171,8 @@ class PoolState(Namespaces):
 
     def apply(self, pickled_manifest: bytes) -> None:
         """Give the globals and classes the versions of a manifest."""
-        self._restore_classes()  # other pools may use the same classes
+        for attributes in self.own_classes.values():  # other pools may use the same classes
+            attributes.restore()
         if pickled_manifest != self._pickled_manifest:
             self._pickled_manifest, self._definitions = b"", []
             self._manifest = manifest = pickle.loads(pickled_manifest)
@@ -208,10 +210,7 @@ class PoolState(Namespaces):
         parents = [self._loaded[parent] for parent in numbers]
         try:
             self.initialized = False
-            if keys:
-                values = self.load(load_stored, stored, self._find_part if parents else None)
-            else:
-                values = [self._create_classes(stored)]
+            values = self.load(load_stored, stored, self._find_part if parents else None)
         except Exception as error:
             vars(error)[UNLOADED] = number
             raise
@@ -224,17 +223,6 @@ class PoolState(Namespaces):
         values += values.pop()
         loaded = self._loaded[number] = _Loaded(values, parents)
         return loaded
-
-    def _create_classes(self, prelude: Stored) -> list[type]:
-        """Load a prelude (class_hooks.py), and return its new classes."""
-        try:
-            return list(namespaces.load_apart(load_stored, prelude)[1])
-        finally:
-            self._restore_classes()
-
-    def _restore_classes(self) -> None:
-        for attributes in self.own_classes.values():
-            attributes.restore()
 
     def _find_part(self, place: int) -> Any:
         return self._loaded[place // PLACES].values[place % PLACES]
@@ -324,11 +312,18 @@ def find_received(key: Key) -> Any:
     return state._load(number).values[index]
 
 
-def create_carried(prelude: Stored, *_definition: object) -> type:
-    """Return the one class of a prelude that an item carries."""
+def create_hooked(create: Callable[..., type], *definition: Any) -> type:
+    """Create a class with cloudpickle's function, and undo its hooks' writes (class_hooks.py).
+
+    The initializer's globals and classes never get the script's changes, so they keep the writes.
+    """
     state = namespaces.find_active()[0]
     assert isinstance(state, PoolState)
-    return state._create_classes(prelude)[0]
+    record = Record(definition, state._owned | state._owned_classes)
+    try:
+        return create(*definition)
+    finally:
+        record.restore()
 
 
 _states: dict[str, PoolState] = {}

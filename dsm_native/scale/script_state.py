@@ -27,15 +27,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
-from dsm_native.scale.class_hooks import (
-    carry_prelude,
-    deliver_prelude,
-    key_of_class,
-    list_exposed,
-    list_finders,
-    list_hook_owners,
-    list_roots,
-)
+from dsm_native.scale.class_hooks import list_hook_owners
 from dsm_native.scale.deliveries import (
     Content,
     Delivery,
@@ -43,7 +35,6 @@ from dsm_native.scale.deliveries import (
     Entry,
     group_keys,
     list_ancestry,
-    list_reachable,
 )
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
@@ -53,6 +44,7 @@ from dsm_native.scale.node_state import (
     NAMESAKES_MAX,
     Key,
     Manifest,
+    create_hooked,
     find_class,
     find_received,
     name_class,
@@ -61,7 +53,7 @@ from dsm_native.scale.node_state import (
 from dsm_native.scale.stored_values import ValueStore, digest_parts
 from dsm_native.shipping.namespaces import ORIGIN
 from dsm_native.shipping.packing import Parts
-from dsm_native.shipping.pickling import Finders, is_dispatcher, is_pickled_by_value, known_by_name
+from dsm_native.shipping.pickling import is_dispatcher, is_pickled_by_value, known_by_name
 from dsm_native.shipping.sharing import has_identity, is_mutable
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
@@ -80,7 +72,7 @@ class _Uses(NamedTuple):
     classes: dict[type, Callable[[Any], Any]]  # with the reducer that pickles them by value
 
     def list_keys(self) -> list[Key]:
-        return [*(_key_of(*name) for name in self.names), *map(key_of_class, self.classes)]
+        return [*(_key_of(*name) for name in self.names), *map(_key_of_class, self.classes)]
 
 
 class _Found:
@@ -100,11 +92,6 @@ class _Found:
     def list_used(self, key: Key) -> list[Key]:
         """Return the keys to which a value refers. A class refers to its attributes."""
         return self._used.get(key, [])
-
-
-class _Prelude(NamedTuple):
-    delivery: Delivery
-    classes: list[type]  # that it creates
 
 
 class ScriptState:
@@ -143,9 +130,8 @@ class Snapshot:
     def split(self, value: Any, needs: Needs, bytes_min: int = PARCEL_BYTES_MIN) -> Parts:
         """Pickle a function, arguments or classes, and deliver the globals that they use."""
         uses = _Uses([], {})
-        finders: Finders = {}
-        extension = partial(self._reduce_part, uses, needs, finders)
-        parts = needs.split(value, bytes_min, extension=extension, finders=finders)
+        extension = partial(self._reduce_part, uses, set())
+        parts = needs.split(value, bytes_min, extension=extension, creation=_guard_hooks)
         if uses.names or not self._classes.issuperset(uses.classes):
             with self._state.lock:
                 self._add(uses)
@@ -153,19 +139,18 @@ class Snapshot:
 
     # ---- pickler extensions ----------------------------------------------------------------------
 
-    def _reduce_part(
-        self, uses: _Uses, needs: Needs, finders: Finders, value: Any, by_value: Any
-    ) -> Any:
-        """Refer to top-level functions and sentinels by name, as the standard pool does."""
+    def _reduce_part(self, uses: _Uses, current: set[type], value: Any, by_value: Any) -> Any:
+        """Refer to top-level functions and sentinels by name, as the standard pool does.
+
+        `current` has the classes whose hooks' state this pickle has found to be delivered.
+        """
         place = None
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
             if type(value) is FunctionType:
                 return by_value(value)  # with private globals
-            owners = [one for one in list_hook_owners(value) if _is_definition(by_value(one))]
-            if not owners:
-                return None
-            if self._is_current(_Uses([], dict.fromkeys(owners, by_value))):
-                finders[value] = carry_prelude(value, self._classes, needs, self._state.store)
+            owners = _list_script_owners(value, by_value)
+            if current.issuperset(owners) or self._is_current(owners, by_value):
+                current.update(owners)
                 return None
         if type(value) in (FunctionType, _CACHED):
             place = _find_definition(value)
@@ -182,7 +167,7 @@ class Snapshot:
         """Return whether the value is a class or function that neither a module nor a node has."""
         if isinstance(value, type):
             module = getattr(sys.modules.get(value.__module__), "__dict__", {})
-            is_known = value in self._classes or key_of_class(value) in self._state.entries
+            is_known = value in self._classes or _key_of_class(value) in self._state.entries
             return not is_known and module.get(value.__name__) is not value
         return (
             type(value) is FunctionType
@@ -209,14 +194,14 @@ class Snapshot:
     def _add(self, uses: _Uses) -> None:
         entries = self._state.entries
         found = self._walk(uses, self._placed, self._classes)
-        if self._placed and self._list_hooked(found):  # the input may have just run their hooks
+        known = found.classes | self._classes
+        if self._placed and any(known.intersection(list_hook_owners(one)) for one in found.classes):
+            # The input may have defined a class just now, and its hook has then changed globals.
             found = self._walk(uses, (), ())
         if not found.values:
             return
-        hooked = self._list_hooked(found)
-        prelude = self._deliver_prelude(uses, hooked, found) if hooked else None
         for group in group_keys({key: entries[key] for key in found.due}, found.list_used):
-            self._deliver({key: found.due.pop(key) for key in group}, found, prelude)
+            self._deliver({key: found.due.pop(key) for key in group}, found)
         for key in found.values:
             entry = entries[key]
             assert entry.delivery is not None
@@ -225,8 +210,9 @@ class Snapshot:
         self._forget_namesakes(found.classes)
         self._publish()
 
-    def _is_current(self, uses: _Uses) -> bool:
-        """Return whether the manifest has the present version of all that a pickle refers to."""
+    def _is_current(self, classes: list[type], by_value: Any) -> bool:
+        """Return whether the manifest has the present version of all that classes refer to."""
+        uses = _Uses([], dict.fromkeys(classes, by_value))
         with self._state.lock:
             keys, entries = self._walk(uses, (), ()).values, self._state.entries
             return all(self._placed.get(key, (0,))[0] == entries[key].version for key in keys)
@@ -258,15 +244,6 @@ class Snapshot:
                 yield (token, CLASS), kind
                 attributes = by_value(kind)[2][0]
                 yield from (((token, n), one) for n, one in attributes.items() if n != "_abc_impl")
-
-    def _list_hooked(self, found: _Found) -> list[type]:
-        """Return the new classes whose creation runs the script's code."""
-        return [
-            kind
-            for kind in found.classes
-            if key_of_class(kind) in found.due
-            and any(one in found.classes or one in self._classes for one in list_hook_owners(kind))
-        ]
 
     def _check(self, key: Key, value: Any) -> tuple[Content, _Uses]:
         """Give the key a new version if the script has changed it."""
@@ -350,21 +327,7 @@ class Snapshot:
 
     # ---- delivering ------------------------------------------------------------------------------
 
-    def _deliver_prelude(self, uses: _Uses, hooked: list[type], found: _Found) -> _Prelude:
-        entries, values = self._state.entries, found.values
-        for key in list_exposed(hooked, found.due.__contains__, found.list_used) & values.keys():
-            if not entries[key].is_first:  # as after the script has run the hook
-                found.due[key], _ = self._measure(key, values[key])
-                entries[key] = Entry(values[key], found.due[key], is_first=False)
-        needed = list_reachable(map(key_of_class, hooked), found.list_used) & values.keys()
-        roots = [values[key] for key in list_roots(uses.list_keys(), needed, found.list_used)]
-        classes = {values[key]: entries[key].delivery for key in needed if key[1] == CLASS}
-        known = {kind: delivery for kind, delivery in classes.items() if delivery}
-        new = [kind for kind in classes if kind not in known]
-        needs = Needs(self._state.engine)
-        return _Prelude(deliver_prelude(roots, new, known, needs, self._state.store), new)
-
-    def _deliver(self, due: dict[Key, Content], found: _Found, prelude: _Prelude | None) -> None:
+    def _deliver(self, due: dict[Key, Content], found: _Found) -> None:
         entries, values = self._state.entries, found.values
         draft = Draft(entries, values, due, self._is_unchanged)
         while outdated := draft.choose_holders():
@@ -380,11 +343,8 @@ class Snapshot:
             if (delivery := entries[key].delivery) is not None
         }
         for kind in found.classes | self._classes:
-            if place := places.get(key_of_class(kind)):
+            if place := places.get(_key_of_class(kind)):
                 draft.refer_to_class(kind, *place)
-        if prelude:
-            draft.parents.add(prelude.delivery)
-            draft.finders = list_finders(prelude.classes)
         if any(not name for _, name in due):  # unpickling an instance may run its methods
             draft.parents.update(delivery for delivery, _ in places.values())
 
@@ -398,7 +358,9 @@ class Snapshot:
         listed = [
             values[key] if key[1] else Deferred(register_class, key[0], values[key]) for key in due
         ]
-        draft.deliver(listed, Needs(self._state.engine), self._state.store, reduce)
+        draft.deliver(
+            listed, Needs(self._state.engine), self._state.store, reduce, creation=_guard_hooks
+        )
 
     def _publish(self) -> None:
         deliveries = list_ancestry(one for _, one, _ in self._placed.values())
@@ -415,6 +377,19 @@ class Snapshot:
         )
         needs = Needs(self._state.engine, *(one.needs for one in deliveries.values()))
         self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
+
+
+def _list_script_owners(kind: type, by_value: Any) -> list[type]:
+    """Return the script's classes whose code runs when this one is created."""
+    return [owner for owner in list_hook_owners(kind) if _is_definition(by_value(owner))]
+
+
+def _guard_hooks(kind: type, create: Callable[..., type], by_value: Any) -> Callable[..., type]:
+    return partial(create_hooked, create) if _list_script_owners(kind, by_value) else create
+
+
+def _key_of_class(kind: type) -> Key:
+    return name_class(kind), CLASS
 
 
 def _origin_of(namespace: Mapping[str, Any]) -> int:

@@ -238,15 +238,6 @@ def list_wrapped(function: Any) -> list[Any]:
     return [type(function), *settings, *list_wrapped(function.function)]
 
 
-def load_apart(decode: Callable[..., Any], *encoded: Any) -> Any:
-    """Decode a value whose functions have their own globals, even during another load."""
-    outer = dict(vars(_state))
-    try:
-        return Namespaces().load(decode, *encoded)
-    finally:
-        vars(_state).update(outer)
-
-
 def find_active() -> tuple[Namespaces | None, Namespaces | None]:
     """Return the namespaces into which this thread unpickles, and those of its running task."""
     return _state.loading, _state.running

@@ -57,7 +57,7 @@ from dsm_native.shipping.import_guard import being_imported
 Extension = Callable[[Any, Callable[[Any], Any]], Any]
 _StartReferences = Callable[[], Callable[[Any], Any]]
 Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
-Finders = dict[type, Callable[..., type]]
+_WrapCreation = Callable[[type, Callable[..., type], Callable[[Any], Any]], Callable[..., type]]
 
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
@@ -85,7 +85,7 @@ def pickled(
     observer: shared_views.Reducer | None = None,
     tables: Any = None,
     references: _StartReferences | None = None,
-    finders: Finders | None = None,
+    creation: _WrapCreation | None = None,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -102,7 +102,8 @@ def pickled(
         observer: Called with each object that is not of a built-in type, and may reduce it.
         tables: The `Tables` that provide the pickles of large globals.
         references: Returns the pickler's `persistent_id`, whenever pickling starts or restarts.
-        finders: For some classes, the function that the receiver calls instead of creating them.
+        creation: Called with each class that is pickled by value, the function that creates it,
+            and cloudpickle's reducer. Returns the function to use.
     """
     if not shared_views.are_present():
         views = None
@@ -144,7 +145,7 @@ def pickled(
             pickler.arrays, pickler.by_value, pickler.unfinished = arrays, by_value, set()
             pickler.extension, pickler.shared, pickler.views = extension, shared, views
             pickler.containers, pickler.tables = containers.reducers(False), tables
-            pickler.finders = {} if finders is None else finders
+            pickler.creation = creation
             if references is not None:
                 pickler.persistent_id = references()
             pickler.dump(value)
@@ -373,7 +374,7 @@ class _Pickler(_DefinitionPickler):
     views: shared_views.Reducer | None
     containers: containers.Reducers
     tables: Any
-    finders: Finders
+    creation: _WrapCreation | None
     unfinished: set[int]  # the identities of the classes whose attributes are being pickled
 
     def reducer_override(self, value: Any) -> Any:
@@ -419,7 +420,9 @@ class _Pickler(_DefinitionPickler):
         make, arguments, (*state, number), *others = reduction
         self.unfinished.add(id(cls))
         last = _ReportingInt(number, functools.partial(self.unfinished.discard, id(cls)))
-        return self.finders.get(cls, make), arguments, (*state, last), *others
+        if self.creation is not None:
+            make = self.creation(cls, make, self._reduce_by_value)
+        return make, arguments, (*state, last), *others
 
     def _is_method_of_unfinished_class(self, value: Any) -> bool:
         """A class may hold its bound methods, as pydantic's do, and cannot look them up yet.
@@ -492,6 +495,11 @@ def _set_up_enum(cls: Any, state: Any) -> None:
     set_up(cls, state)
     for name, attributes in members.items():
         vars(cls[name]).update(attributes)
+
+
+def is_received(kind: type) -> bool:
+    """Return whether a class has arrived in this process by value."""
+    return _is_original.get(kind) is False
 
 
 def number_of(definition: Any) -> int:

@@ -135,7 +135,48 @@ def test_hook_gives_an_imported_module_the_class_itself(run, call):
         assert call("[logging.getLogger(one.__name__).kind is one for one in KINDS]")[-1]
 
 
-def test_instances_that_no_hook_can_reach_are_unpickled_once(run, call):
+@pytest.mark.parametrize(
+    ("table", "change"),
+    [
+        ("collections.OrderedDict(a=1, b=2)", "TABLE.move_to_end(next(iter(TABLE)))"),
+        ("collections.Counter(a=1)", "TABLE['a'] += 1"),
+        ("collections.defaultdict(list)", "TABLE['a'].append(1)"),
+        ("collections.deque([1], 5)", "TABLE.append(2)"),
+        ("{1}", "TABLE.add(len(TABLE) + 1)"),
+        ("types.SimpleNamespace(count=0)", "TABLE.count += 1"),
+        ("({'a': []},)", "TABLE[0]['a'].append(1)"),
+        ("[0] * 50_000", "TABLE[-1] += 1"),
+    ],
+)
+def test_changes_to_each_kind_of_table_are_undone(main, run, call, table, change):
+    run(f"import collections, types\nTABLE = {table}")
+    run(f"class Base:\n def __init_subclass__(cls): {change}\nclass A(Base): pass")
+    assert call("TABLE") == main.TABLE
+    assert call("A and TABLE") == main.TABLE
+
+
+def test_changes_to_a_closure_and_to_the_base_are_undone(run, call):
+    run(
+        "def create():\n total = 0\n class Base:\n  count = 0\n"
+        "  def __init_subclass__(cls):\n   nonlocal total\n   total += 1; Base.count += 1\n"
+        "  def get_total(): return total\n return Base\n"
+        "Base = create()\nclass A(Base): pass"
+    )
+    assert call("(A.count, A.get_total())") == (1, 1)
+
+
+def test_callback_that_a_hook_hands_to_a_module_has_the_pools_globals(run, call):
+    run("import logging\nUNIT = 1")
+    run(
+        "class Base:\n def __init_subclass__(cls): logging.getLogger('unit').get = cls.get\n"
+        " def get(): return UNIT\nclass A(Base): pass"
+    )
+    assert call("A and logging.getLogger('unit').get()") == 1
+    run("UNIT = 10")
+    assert call("A and logging.getLogger('unit').get()") == 10
+
+
+def test_instances_of_a_class_with_a_hook_are_unpickled_once(run, call):
     run("import sys\nclass Base:\n def __init_subclass__(cls): pass")
     run("class Row(Base):\n def __setstate__(self, _): sys.rows = getattr(sys, 'rows', 0) + 1")
     run("ROWS = [Row()]\nROWS[0].value = 1")
