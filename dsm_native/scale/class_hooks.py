@@ -7,17 +7,19 @@ or callbacks to imported modules.
 
 So a node records the state that the hook can reach, and restores that in place afterwards. It
 covers globals, closures, attributes and built-in containers. The search ends at modules and at
-objects with their own reduction, such as loggers, which may belong to a module.
+libraries' objects with their own reduction, such as loggers, which may belong to a module. It
+follows only the class attributes that the hook's code names, because other threads may be using
+the rest.
 """
 
 from __future__ import annotations
 
 import contextlib
 import operator
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 from dsm_native.shipping.namespaces import ORIGIN, globals_of
@@ -27,7 +29,9 @@ from dsm_native.shipping.pickling import is_received
 ITEMS_MAX = 2000  # of a container whose items are searched too
 OBJECTS_MAX = 20_000  # the nearest ones
 _CONTAINERS = (OrderedDict, dict, list, set, deque)
+_STANDARD = (*_CONTAINERS, tuple, Counter, defaultdict, SimpleNamespace)
 _CONSTANTS = {int, float, str, bytes, bool, type(None)}
+_CREATORS = "__init_subclass__", "__prepare__", "__new__", "__init__"
 _ABSENT = object()
 
 
@@ -42,6 +46,8 @@ class Record:
 
     def __init__(self, roots: Iterable[Any], omitted: Container[object]) -> None:
         self._omitted, self._restorers = omitted, list[Callable[[], None]]()
+        self._names = {*_CREATORS}  # of the class attributes to follow
+        self._unnamed = dict[str, list[Any]]()  # the other ones so far
         waiting, seen = deque(roots), dict[int, Any]()
         while waiting and len(seen) < OBJECTS_MAX:
             if id(value := waiting.popleft()) not in seen:
@@ -75,24 +81,32 @@ class Record:
         if kind in (classmethod, staticmethod, property):
             return [value.fget if kind is property else value.__func__]
         items: list[Any] = []
+        if not _is_copy(kind):
+            return ()
         if issubclass(kind, _CONTAINERS):
             base = next(one for one in _CONTAINERS if issubclass(kind, one))
             items = _list_items(base, value)
             self._restorers.append(partial(_restore_items, base, value, items))
         elif issubclass(kind, tuple):
             items = [*tuple.__iter__(value)]
-        elif not _is_copy(kind):
-            return ()
-        attributes = [object.__getattribute__(value, "__dict__")] if kind.__dictoffset__ else []
-        return [kind, *attributes, *(items if len(items) <= ITEMS_MAX else ())]
+        found = [kind, *_list_special_methods(kind), *(items if len(items) <= ITEMS_MAX else ())]
+        with contextlib.suppress(AttributeError):
+            found.append(object.__getattribute__(value, "__dict__"))
+        return found
 
     def _add_class(self, kind: type) -> Iterable[Any]:
         attributes = dict(vars(kind))
         self._restorers.append(partial(_restore_attributes, kind, attributes))
-        return [type(kind), *kind.__bases__, *attributes.values()]
+        for name in attributes.keys() - self._names:
+            self._unnamed.setdefault(name, []).append(attributes[name])
+        named = [attributes[name] for name in attributes.keys() & self._names]
+        return [type(kind), *kind.__bases__, *named]
 
     def _add_function(self, function: FunctionType) -> Iterable[Any]:
         namespace, found = function.__globals__, [*(function.__closure__ or ())]
+        for name in _list_names(function.__code__) - self._names:
+            self._names.add(name)
+            found += self._unnamed.pop(name, ())
         for name in globals_of(function.__code__):
             value = namespace.get(name, _ABSENT)
             if value is not _ABSENT and (namespace[ORIGIN], name) not in self._omitted:
@@ -101,14 +115,25 @@ class Record:
         return [*found, function.__defaults__, function.__kwdefaults__, vars(function) or None]
 
 
+def _list_names(code: CodeType) -> set[str]:
+    """Return the attributes that the code may use, also through `getattr`."""
+    inner = [_list_names(one) for one in code.co_consts if type(one) is CodeType]
+    return {*code.co_names, *(one for one in code.co_consts if type(one) is str)}.union(*inner)
+
+
+def _list_special_methods(kind: type) -> list[Any]:
+    """Return the script's methods that an operator on an instance may call."""
+    owners = filter(is_received, kind.__mro__)
+    return [one for owner in owners for name, one in vars(owner).items() if name.endswith("__")]
+
+
 def _is_copy(kind: Any) -> bool:
-    """Return whether unpickling an instance gives a new object."""
-    is_plain = kind.__reduce_ex__ is object.__reduce_ex__ and kind.__reduce__ is object.__reduce__
-    return (
-        is_received(kind)
-        or kind is SimpleNamespace
-        or (is_plain and not issubclass(kind, ModuleType))
-    )
+    """Return whether an instance belongs to the script, and its parts can be restored."""
+    if kind in _STANDARD or is_received(kind):
+        return True
+    reducers = kind.__reduce_ex__, kind.__reduce__
+    is_plain = any(reducers == (one.__reduce_ex__, one.__reduce__) for one in (object, *_STANDARD))
+    return is_plain and not issubclass(kind, ModuleType)
 
 
 def _list_items(base: Any, container: Any) -> list[Any]:

@@ -1,5 +1,6 @@
 """A node runs the hooks of the script's classes, but they do not change a `HostsPool`'s state."""
 
+import asyncio
 import os
 import signal
 import sys
@@ -8,6 +9,7 @@ import pytest
 from dask_hosts import shared_host
 
 from dsm_native.scale import HostsPool, script_state
+from dsm_native.scale.class_hooks import Record
 
 TABLES = """
 NAMES, INDEX, SCALES, COUNT, CALLS = [], {}, {}, 0, []
@@ -163,6 +165,33 @@ def test_changes_to_a_closure_and_to_the_base_are_undone(run, call):
         "Base = create()\nclass A(Base): pass"
     )
     assert call("(A.count, A.get_total())") == (1, 1)
+
+
+def test_state_that_only_other_methods_use_is_not_restored(run, call):
+    run("import logging\nROWS = []")
+    run(
+        "class Base:\n def __init_subclass__(cls): vars(logging).pop('rows', []).append(1)\n"
+        " def add(self): ROWS.append(self)\nclass A(Base): pass"
+    )
+    call("Base and setattr(logging, 'rows', ROWS)")  # the hook stands in for another thread
+    assert call("A and ROWS") == [1]
+
+
+def test_container_of_a_library_is_not_restored_in_part():
+    table = pytest.importorskip("sortedcontainers").SortedDict(a=1)
+    record = Record([table], ())
+    table["b"] = 2
+    record.restore()
+    assert [*table.items()] == [("a", 1), ("b", 2)]
+
+
+def test_object_without_readable_attributes_is_passed_over():
+    with asyncio.Runner() as runner:
+        table = [runner.get_loop().create_future()]
+        record = Record([table], ())
+        table.append(1)
+        record.restore()
+    assert len(table) == 1
 
 
 def test_callback_that_a_hook_hands_to_a_module_has_the_pools_globals(run, call):
