@@ -16,29 +16,44 @@ from __future__ import annotations
 
 import contextlib
 import operator
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Iterable
-from functools import partial
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from functools import cache, partial
+from types import (
+    CellType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 from dsm_native.shipping.namespaces import ORIGIN, globals_of
 from dsm_native.shipping.pickling import is_received
 
-# Each class costs one search, which these limits keep short if its methods use large data.
+# Each class costs one search, which these limits keep short if its hook names large data.
 ITEMS_MAX = 2000  # of a container whose items are searched too
 OBJECTS_MAX = 20_000  # the nearest ones
 _CONTAINERS = (OrderedDict, dict, list, set, deque)
 _STANDARD = (*_CONTAINERS, tuple, Counter, defaultdict, SimpleNamespace)
 _CONSTANTS = {int, float, str, bytes, bool, type(None)}
 _CREATORS = "__init_subclass__", "__prepare__", "__new__", "__init__"
+_METHODS = (FunctionType, classmethod, staticmethod)
+_CACHED = type(cache(int))
 _ABSENT = object()
 
 
 def list_hook_owners(kind: type) -> list[type]:
-    """Return the classes whose code runs when this one is created."""
+    """Return the classes whose code may run when this one is created."""
     bases = [base for base in kind.__mro__[1:-1] if "__init_subclass__" in vars(base)]
-    return bases if type(kind) is type else [type(kind), *bases]
+    owners = bases if type(kind) is type else [type(kind), *bases]
+    packages = {str(owner.__module__).partition(".")[0] for owner in owners}
+    if packages <= sys.stdlib_module_names:
+        return owners
+    return [type(kind), *kind.__mro__[1:-1]]  # a library's hook may call a method of any base
 
 
 class Record:
@@ -63,11 +78,11 @@ class Record:
         """Record one object, and return those to which it refers."""
         kind = type(value)
         if issubclass(kind, type):
-            return (
-                self._add_class(value) if is_received(value) and value not in self._omitted else ()
-            )
+            return () if value in self._omitted else self._add_class(value)
         if kind is FunctionType:
-            return self._add_function(value) if ORIGIN in value.__globals__ else ()
+            return self._add_function(value)
+        if kind is _CACHED:
+            return [value.__wrapped__]
         if kind is CellType:
             with contextlib.suppress(ValueError):  # it is empty
                 self._restorers.append(
@@ -92,21 +107,31 @@ class Record:
         found = [kind, *_list_special_methods(kind), *(items if len(items) <= ITEMS_MAX else ())]
         with contextlib.suppress(AttributeError):
             found.append(object.__getattribute__(value, "__dict__"))
+        for slot in _list_slots(kind):
+            with contextlib.suppress(AttributeError):  # it is empty
+                found.append(slot.__get__(value))
+                self._restorers.append(partial(slot.__set__, value, found[-1]))
         return found
 
     def _add_class(self, kind: type) -> Iterable[Any]:
         attributes = dict(vars(kind))
-        self._restorers.append(partial(_restore_attributes, kind, attributes))
+        if is_received(kind):
+            self._restorers.append(partial(_restore_attributes, kind, attributes))
+        else:  # a library keeps its state, but its methods may name those of the script
+            attributes = {name: one for name, one in attributes.items() if type(one) in _METHODS}
         for name in attributes.keys() - self._names:
             self._unnamed.setdefault(name, []).append(attributes[name])
         named = [attributes[name] for name in attributes.keys() & self._names]
         return [type(kind), *kind.__bases__, *named]
 
     def _add_function(self, function: FunctionType) -> Iterable[Any]:
-        namespace, found = function.__globals__, [*(function.__closure__ or ())]
+        namespace, found = function.__globals__, list[Any]()
         for name in _list_names(function.__code__) - self._names:
             self._names.add(name)
             found += self._unnamed.pop(name, ())
+        if ORIGIN not in namespace:  # a library's function
+            return found
+        found += function.__closure__ or ()
         for name in globals_of(function.__code__):
             value = namespace.get(name, _ABSENT)
             if value is not _ABSENT and (namespace[ORIGIN], name) not in self._omitted:
@@ -125,6 +150,13 @@ def _list_special_methods(kind: type) -> list[Any]:
     """Return the script's methods that an operator on an instance may call."""
     owners = filter(is_received, kind.__mro__)
     return [one for owner in owners for name, one in vars(owner).items() if name.endswith("__")]
+
+
+def _list_slots(kind: type) -> list[MemberDescriptorType]:
+    owners = [owner for owner in kind.__mro__ if "__slots__" in vars(owner)]
+    return [
+        one for owner in owners for one in vars(owner).values() if type(one) is MemberDescriptorType
+    ]
 
 
 def _is_copy(kind: Any) -> bool:

@@ -202,7 +202,8 @@ class Draft:
             one for place, one in self._classes.values() if place in placer.referred
         )
         parents = self.parents.union(sources.values())
-        implied = {one for parent in parents for one in parent.parents}  # for a short manifest
+        # Every manifest lists all parents, so omit those that another parent already loads.
+        implied = {one for parent in parents for one in parent.parents}
         delivery.keys, delivery.parents = [*self._due], [*parents - implied]
         for parent in delivery.parents:
             sources |= parent.sources

@@ -142,7 +142,7 @@ class Snapshot:
     def _reduce_part(self, uses: _Uses, current: set[type], value: Any, by_value: Any) -> Any:
         """Refer to top-level functions and sentinels by name, as the standard pool does.
 
-        `current` has the classes whose hooks' state this pickle has found to be delivered.
+        `current` remembers, for one pickle, the classes for which `_is_current` has held.
         """
         place = None
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
@@ -380,7 +380,7 @@ class Snapshot:
 
 
 def _list_script_owners(kind: type, by_value: Any) -> list[type]:
-    """Return the script's classes whose code runs when this one is created."""
+    """Return the script's classes whose code may run when this one is created."""
     return [owner for owner in list_hook_owners(kind) if _is_definition(by_value(owner))]
 
 

@@ -167,6 +167,25 @@ def test_changes_to_a_closure_and_to_the_base_are_undone(run, call):
     assert call("(A.count, A.get_total())") == (1, 1)
 
 
+def test_changes_to_slots_and_through_a_cached_function_are_undone(run, call):
+    run("import functools\nclass Table: __slots__ = 'names', 'count', 'unset'")
+    run("TABLE = Table()\nTABLE.names, TABLE.count = [], 0\nget = functools.cache(lambda: TABLE)")
+    hook = "get().names.append(cls.__name__); get().count += 1"
+    run(f"class Base:\n def __init_subclass__(cls): {hook}\nclass A(Base): pass")
+    assert call("TABLE.count") == 1
+    assert call("A and (TABLE.names, TABLE.count)") == (["A"], 1)
+
+
+def test_changes_of_a_method_that_a_librarys_hook_calls_are_undone(main, run, call):
+    main.pydantic = pytest.importorskip("pydantic")
+    run(
+        "NAMES = []\nclass Base(pydantic.BaseModel):\n @classmethod\n"
+        " def __pydantic_init_subclass__(cls): NAMES.append(cls.__name__)\nclass A(Base): pass"
+    )
+    assert call("NAMES") == ["A"]
+    assert call("A and NAMES") == ["A"]
+
+
 def test_state_that_only_other_methods_use_is_not_restored(run, call):
     run("import logging\nROWS = []")
     run(
