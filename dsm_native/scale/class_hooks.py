@@ -1,7 +1,7 @@
 """Undoes what the hooks of a script's classes write to the state of a `HostsPool` on a node.
 
 A hook is a metaclass or `__init_subclass__`. The script has run it, so the globals and the class
-attributes hold its effects already. A node runs it again when it creates the class, sometimes also
+attributes hold its effects already. A node runs it again when it creates the class, sometimes
 for an empty duplicate. It must run there, and with the real globals, because it may hand classes
 or callbacks to imported modules.
 
@@ -32,7 +32,7 @@ from types import (
 from typing import Any
 
 from dsm_native.shipping.namespaces import ORIGIN, globals_of
-from dsm_native.shipping.pickling import is_received
+from dsm_native.shipping.pickling import is_importable, is_received
 
 # Each class costs one search, which these limits keep short if its hook names large data.
 ITEMS_MAX = 2000  # of a container whose items are searched too
@@ -54,6 +54,11 @@ def list_hook_owners(kind: type) -> list[type]:
     if packages <= sys.stdlib_module_names:
         return owners
     return [type(kind), *kind.__mro__[1:-1]]  # a library's hook may call a method of any base
+
+
+def has_complete_bases(kind: type) -> bool:
+    """Return whether its bases and metaclass have their hooks. In a cycle, those arrive later."""
+    return all(is_received(one) or is_importable(one) for one in (type(kind), *kind.__mro__[1:]))
 
 
 class Record:

@@ -31,7 +31,7 @@ from dsm_native._native.tasks.part_tables import PLACES
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.scale.boards import Board
-from dsm_native.scale.class_hooks import Record
+from dsm_native.scale.class_hooks import Record, has_complete_bases
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
 from dsm_native.scale.parcels import load_stored
 from dsm_native.shipping import definitions, namespaces
@@ -146,6 +146,7 @@ class PoolState(Namespaces):
         self._definitions: list[Any] = []  # of the manifest, which `__main__` must have
         self._owned: set[Key] = set()
         self._owned_classes: set[type] = set()
+        self._hooked = weakref.WeakValueDictionary[bytes, type]()  # by token; their hooks have run
         self._functions: dict[Any, Any] = {}  # the most recently used one is last
 
     def set_up(self, manifest: bytes, initializer: Stored) -> None:
@@ -312,18 +313,22 @@ def find_received(key: Key) -> Any:
     return state._load(number).values[index]
 
 
-def create_hooked(create: Callable[..., type], *definition: Any) -> type:
+def create_hooked(token: bytes, create: Callable[..., type], *definition: Any) -> type:
     """Create a class with cloudpickle's function, and undo its hooks' writes (class_hooks.py).
 
     The initializer's globals and classes never get the script's changes, so they keep the writes.
     """
     state = namespaces.find_active()[0]
     assert isinstance(state, PoolState)
-    record = Record(definition, state._owned | state._owned_classes)
-    try:
-        return create(*definition)
-    finally:
-        record.restore()
+    if (kind := state._hooked.get(token)) is None:  # or the hooks would run for a duplicate
+        record = Record(definition, state._owned | state._owned_classes)
+        try:
+            kind = create(*definition)
+        finally:
+            record.restore()
+        if has_complete_bases(kind):
+            state._hooked[token] = kind
+    return kind
 
 
 _states: dict[str, PoolState] = {}

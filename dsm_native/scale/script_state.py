@@ -10,8 +10,9 @@ therefore holds none of them, and only refers to the script's classes and top-le
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
-  manifest has grown GROWTHS_MAX times, the items carry new ones themselves. The exception is a
-  class whose definition has changed the globals (class_hooks.py).
+  manifest has grown GROWTHS_MAX times, the items carry new ones themselves.
+- A class that an input defines may have a hook that changes globals (class_hooks.py). Those are
+  checked again when an item first uses the class.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
+from dsm_native._native.weak_set import WeakSet
 from dsm_native.scale.class_hooks import list_hook_owners
 from dsm_native.scale.deliveries import (
     Content,
@@ -61,6 +63,7 @@ from dsm_native.shipping.unchanged import Memo
 GROWTHS_MAX = 16
 _ABSENT = object()
 _CACHED = type(cache(int))
+_CACHES = "_abc_impl", "__slotnames__"  # the attributes that Python adds to a class for itself
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
 _SHORT_BYTES = 256  # of a constant whose text is its digest
 
@@ -123,35 +126,37 @@ class Snapshot:
         self._state = state
         self._placed: dict[Key, tuple[int, Delivery, int]] = {}
         self._classes: set[type] = set()  # results refer to them
+        self._carried = WeakSet[type]()  # the classes with hooks that items have carried
+        self._bases: dict[Key, tuple[Content, _Uses]] = {}  # measured once for each class
         self._namespaces: dict[int, dict[str, Any]] = {}
         self._growths = 0
         self.manifest = pickle.dumps(Manifest([], {}, {})), Needs(state.engine)
 
     def split(self, value: Any, needs: Needs, bytes_min: int = PARCEL_BYTES_MIN) -> Parts:
         """Pickle a function, arguments or classes, and deliver the globals that they use."""
-        uses = _Uses([], {})
-        extension = partial(self._reduce_part, uses, set())
+        uses, hooked = _Uses([], {}), set[type]()
+        extension = partial(self._reduce_part, uses, hooked)
         parts = needs.split(value, bytes_min, extension=extension, creation=_guard_hooks)
-        if uses.names or not self._classes.issuperset(uses.classes):
+        if hooked or uses.names or not self._classes.issuperset(uses.classes):
             with self._state.lock:
-                self._add(uses)
+                self._add(uses, has_new_hooks=bool(hooked))
+            self._carried |= hooked
         return parts
 
     # ---- pickler extensions ----------------------------------------------------------------------
 
-    def _reduce_part(self, uses: _Uses, current: set[type], value: Any, by_value: Any) -> Any:
+    def _reduce_part(self, uses: _Uses, hooked: set[type], value: Any, by_value: Any) -> Any:
         """Refer to top-level functions and sentinels by name, as the standard pool does.
 
-        `current` remembers, for one pickle, the classes for which `_is_current` has held.
+        `hooked` receives the classes with hooks that an item carries for the first time.
         """
         place = None
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
             if type(value) is FunctionType:
                 return by_value(value)  # with private globals
-            owners = _list_script_owners(value, by_value)
-            if current.issuperset(owners) or self._is_current(owners, by_value):
-                current.update(owners)
-                return None
+            if value not in self._carried and _has_script_hooks(value, by_value):
+                hooked.add(value)
+            return None
         if type(value) in (FunctionType, _CACHED):
             place = _find_definition(value)
             if place and not is_pickled_by_value(str(place[0].get("__name__"))):
@@ -191,14 +196,15 @@ class Snapshot:
 
     # ---- finding changes -------------------------------------------------------------------------
 
-    def _add(self, uses: _Uses) -> None:
+    def _add(self, uses: _Uses, has_new_hooks: bool) -> None:
         entries = self._state.entries
         found = self._walk(uses, self._placed, self._classes)
         known = found.classes | self._classes
-        if self._placed and any(known.intersection(list_hook_owners(one)) for one in found.classes):
+        has_new_hooks |= any(known.intersection(list_hook_owners(one)) for one in found.classes)
+        if self._placed and has_new_hooks:
             # The input may have defined a class just now, and its hook has then changed globals.
             found = self._walk(uses, (), ())
-        if not found.values:
+        if all(self._placed.get(key, (0,))[0] == entries[key].version for key in found.values):
             return
         for group in group_keys({key: entries[key] for key in found.due}, found.list_used):
             self._deliver({key: found.due.pop(key) for key in group}, found)
@@ -209,13 +215,6 @@ class Snapshot:
         self._classes |= found.classes
         self._forget_namesakes(found.classes)
         self._publish()
-
-    def _is_current(self, classes: list[type], by_value: Any) -> bool:
-        """Return whether the manifest has the present version of all that classes refer to."""
-        uses = _Uses([], dict.fromkeys(classes, by_value))
-        with self._state.lock:
-            keys, entries = self._walk(uses, (), ()).values, self._state.entries
-            return all(self._placed.get(key, (0,))[0] == entries[key].version for key in keys)
 
     def _walk(self, uses: _Uses, omitted: Container[Key], listed: Container[type]) -> _Found:
         """Check all that a pickle refers to, except for some keys and classes."""
@@ -243,7 +242,7 @@ class Snapshot:
                 token = name_class(kind)
                 yield (token, CLASS), kind
                 attributes = by_value(kind)[2][0]
-                yield from (((token, n), one) for n, one in attributes.items() if n != "_abc_impl")
+                yield from (((token, n), one) for n, one in attributes.items() if n not in _CACHES)
 
     def _check(self, key: Key, value: Any) -> tuple[Content, _Uses]:
         """Give the key a new version if the script has changed it."""
@@ -281,10 +280,13 @@ class Snapshot:
             return False
 
     def _measure(self, key: Key, value: Any) -> tuple[Content, _Uses]:
-        measure = partial(self._pickle, (type(value), value.__bases__) if not key[1] else value)
+        if key[1] == CLASS:  # its attributes have their own keys
+            if key not in self._bases:
+                self._bases[key] = self._pickle((type(value), value.__bases__))
+            return self._bases[key]
         if issubclass(type(value), CONTAINERS) and value:
-            return self._state.measured.get(key, id(value), measure, [value])
-        return measure()
+            return self._state.measured.get(key, id(value), partial(self._pickle, value), [value])
+        return self._pickle(value)
 
     def _pickle(self, value: Any) -> tuple[Content, _Uses]:
         uses, needs = _Uses([], {}), Needs(self._state.engine)
@@ -379,13 +381,14 @@ class Snapshot:
         self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
 
 
-def _list_script_owners(kind: type, by_value: Any) -> list[type]:
-    """Return the script's classes whose code may run when this one is created."""
-    return [owner for owner in list_hook_owners(kind) if _is_definition(by_value(owner))]
+def _has_script_hooks(kind: type, by_value: Any) -> bool:
+    """Return whether code of the script's classes may run when this one is created."""
+    return any(_is_definition(by_value(owner)) for owner in list_hook_owners(kind))
 
 
 def _guard_hooks(kind: type, create: Callable[..., type], by_value: Any) -> Callable[..., type]:
-    return partial(create_hooked, create) if _list_script_owners(kind, by_value) else create
+    is_hooked = _has_script_hooks(kind, by_value)
+    return partial(create_hooked, name_class(kind), create) if is_hooked else create
 
 
 def _key_of_class(kind: type) -> Key:

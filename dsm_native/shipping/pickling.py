@@ -189,6 +189,15 @@ class _ReferringPickler(OverridablePickler):
     """Python 3.13.0 can set `persistent_id` only on a pickler that has a dict."""
 
 
+class _ScriptlessFile(io.BytesIO):
+    """Ends a long pickle by name at its first frame, if that already names the script."""
+
+    def write(self, data: Any, /) -> int:
+        if not self.tell() and has_any(data, (b"main__",)):
+            raise pickle.PicklingError("the value refers to the script")
+        return super().write(data)
+
+
 def _dump_by_name(
     value: Any,
     buffer_callback: Any,
@@ -213,7 +222,7 @@ def _dump_by_name(
     if tensor is not None:
         table[tensor] = functools.partial(_reduce_container, table[tensor], shared)
     table.update(copyreg.dispatch_table)
-    with io.BytesIO() as file:
+    with io.BytesIO() if references is None else _ScriptlessFile() as file:
         kind = OverridablePickler if references is None else _ReferringPickler
         pickler: Any = kind(file, 5, buffer_callback=buffer_callback)
         if references is not None:

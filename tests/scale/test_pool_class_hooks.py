@@ -4,11 +4,13 @@ import asyncio
 import os
 import signal
 import sys
+from operator import attrgetter, methodcaller
 
 import pytest
 from dask_hosts import shared_host
 
 from dsm_native.scale import HostsPool, script_state
+from dsm_native.scale.batch_sender import SECTION_CLASSES
 from dsm_native.scale.class_hooks import Record
 
 TABLES = """
@@ -116,8 +118,37 @@ def test_table_is_right_if_it_arrives_before_a_class_that_the_base_refers_to(run
 
 def test_input_may_define_the_classes(pool, main, run):
     run(f"{TABLES}\ndef find(item): return INDEX[type(item).__name__], len(NAMES) - len(INDEX)")
-    items = (type(f"Kind{at}", (main.Base,), {"__module__": "__main__"})() for at in range(40))
-    assert list(pool.imap(main.find, items)) == [(2 + at, 0) for at in range(40)]
+    items = (type(f"Kind{at}", (main.Base,), {"__module__": "__main__"})() for at in range(99))
+    assert list(pool.imap(main.find, items)) == [(2 + at, 0) for at in range(99)]
+    assert len(pool._session.open()[1].classes) < 2 * script_state.GROWTHS_MAX
+
+
+def test_input_may_define_the_bases_too(pool, main, run):
+    run(
+        "NAMES = []\ndef create(at):\n class Base:\n"
+        "  def __init_subclass__(cls): NAMES.append(at)\n"
+        "  def find(self): return NAMES[at]\n class Kind(Base): pass\n return Kind()"
+    )
+    results = pool.imap(methodcaller("find"), map(main.create, range(60)))
+    assert list(results) == list(range(60))
+
+
+def test_hook_runs_once_for_a_class_that_many_items_carry(pool, main, run, call):
+    hook = "vars(sys).get('kinds', []).append(cls)"
+    run(f"import sys\nclass Base:\n def __init_subclass__(cls): {hook}")
+    call("setattr(sys, 'kinds', [])")
+    kinds = [type(f"Kind{at}", (main.Base,), {"__module__": "__main__"}) for at in range(40)]
+    items = [(kind(), bytes(10_000)) for kind in kinds] * 2  # too large for the class table
+    assert pool.map(len, items, chunksize=1) == [2] * 80
+    names = call("[one.__name__ for one in vars(sys).pop('kinds')]")
+    assert sorted(names) == sorted(one.__name__ for one in kinds)
+
+
+def test_later_classes_of_an_input_do_not_pickle_each_earlier_one_again(pool, main, run):
+    run("class Size:\n def __reduce__(self): self.count += 1; return int, (7,)\n count = 0")
+    kinds = [type(f"Kind{at}", (), {"size": main.Size()}) for at in range(200)]
+    assert list(pool.imap(attrgetter("size"), (kind() for kind in kinds))) == [7] * 200
+    assert max(kind.size.count for kind in kinds) <= 2 * SECTION_CLASSES
 
 
 def test_items_of_many_classes_neither_change_the_tables_nor_grow_the_manifest(pool, main, run):
