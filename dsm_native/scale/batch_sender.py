@@ -17,7 +17,7 @@ from dsm_native.mp.stacks import describe_call
 from dsm_native.scale.batches import CALL, SINGLE, Failure, Form, Run, Task, decode_runs
 from dsm_native.scale.diagnosis import Totals
 from dsm_native.scale.encoding import Calls, Needs, list_future_types, refuse_futures
-from dsm_native.scale.engines import DASK_INLINE_BYTES_MAX, DaskEngine, Engine
+from dsm_native.scale.engines import DASK_INLINE_BYTES_MAX, DaskEngine
 from dsm_native.scale.executor import HostsExecutor
 from dsm_native.scale.host_batches import BatchReply
 from dsm_native.scale.messages import (
@@ -38,7 +38,6 @@ from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.item_types import check_for
 
 CHECK_S = 2.0  # between two checks that the scheduler still has the pool's key
-SECTION_CLASSES = 16  # in one pickle of a class table
 
 
 class Session:
@@ -58,8 +57,9 @@ class Session:
         if initializer is not None:
             snapshot = Snapshot(self._script)
             parts = snapshot.split((initializer, initargs), self.needs)
-            self.initializer = snapshot.manifest[0], self._script.store.store(parts, self.needs)
-            self.needs = Needs(self.engine, self.needs, snapshot.manifest[1])
+            manifest, needs = snapshot.encode_manifest()
+            self.initializer = manifest, self._script.store.store(parts, self.needs)
+            self.needs = Needs(self.engine, self.needs, needs)
 
     def open(self) -> tuple[Parcel, ScriptState]:
         """Return the pool's key and script. Both are new if the scheduler has lost the client."""
@@ -92,26 +92,6 @@ class Packed:
         return self.size
 
 
-class _ClassTable:
-    """Pickles the class table of a map in sections. It only grows, so full sections are final."""
-
-    def __init__(self, snapshot: Snapshot, engine: Engine) -> None:
-        self._snapshot, self._engine = snapshot, engine
-        self._sections, self._count = list[bytes](), 0
-
-    def encode(self, classes: list[Any]) -> bytes | None:
-        """Return the pickled list of the sections, or None if the table cannot travel inline."""
-        del self._sections[self._count // SECTION_CLASSES :]
-        for start in range(len(self._sections) * SECTION_CLASSES, len(classes), SECTION_CLASSES):
-            needs = Needs(self._engine)
-            data, *buffers = self._snapshot.split(classes[start : start + SECTION_CLASSES], needs)
-            if buffers or needs.parcels or needs.handles:
-                return None
-            self._sections.append(data)
-        self._count, table = len(classes), pickle.dumps(self._sections, 5)
-        return table if len(table) < PARCEL_BYTES_MIN else None
-
-
 class BatchSender:
     """Holds the function as it was at the start of the map. One thread encodes, and one sends."""
 
@@ -122,11 +102,12 @@ class BatchSender:
         layout: int,
         chunksize: int = 1,
         is_star: bool = False,
+        is_lazy: bool = False,
     ) -> None:
         self._session, self._engine = session, session.engine
         self._key, self._script = session.open()
         self.form = Form(self._key.key, name_function(function), layout, chunksize)
-        snapshot = self._snapshot = Snapshot(self._script)
+        snapshot = self._snapshot = Snapshot(self._script, is_lazy)
         needs = self._needs = Needs(self._engine, session.needs)
         parts = snapshot.split(add_script_classes(self._engine, function), needs)
         store, is_fresh = self._script.store, has_state(function)
@@ -137,7 +118,14 @@ class BatchSender:
                 pickle.dumps(Deferred(decode, join_parts(parts)), 5), ()
             )
         self._task = Task(self.form, session.initializer, b"", stored, is_fresh, is_star, None)
-        self.pickler = ItemPickler(_ClassTable(snapshot, self._engine).encode, _check_for)
+
+        def encode_classes(classes: list[Any]) -> bytes | None:
+            needs = Needs(session.engine)
+            data, *buffers = snapshot.split(classes, needs)
+            is_plain = not (buffers or needs.parcels or needs.handles)
+            return data if is_plain and len(data) < PARCEL_BYTES_MIN else None
+
+        self.pickler = ItemPickler(encode_classes, _check_for)  # its table only grows
         self._has_packed = False
 
     def pack(self, chunk: Any) -> Packed:
@@ -158,7 +146,7 @@ class BatchSender:
     ) -> Future[Reply]:
         """Start a batch with its first chunk's number. The future reports a failure to submit."""
         classes = self.pickler.definitions  # the manifest is read later, so it covers them
-        manifest, needs = self._snapshot.manifest
+        manifest, needs = self._snapshot.encode_manifest()
         packed = [one.needs for one in entries if type(one) is Packed] if self._has_packed else []
         needs, parcel = Needs(self._engine, self._needs, needs, *packed), None
         try:

@@ -67,7 +67,7 @@ class Task(NamedTuple):
         function: The pickle of the function.
         is_fresh: Whether each entry gets its own copy of the function.
         is_star: Whether each item holds the arguments of a call.
-        classes: The pickled list of the class table's pickled sections, or None.
+        classes: The pickled class table, or None.
     """
 
     form: Form
@@ -122,8 +122,7 @@ def _create_runner(task: Task, state: PoolState, record: memoryview) -> Callable
     function = None
     if not is_fresh:
         function = adapt(load_copy() if task.is_fresh else state.get_function(task.function))
-    sections = pickle.loads(task.classes) if task.classes else ()
-    classes = [kind for section in sections for kind in state.load(pickle.loads, section)]
+    classes: Any = task.classes and state.load(pickle.loads, task.classes)
     dump, has_failed, observed = _create_encoder(state, layout), False, b""
 
     def run_entry(entry: Any) -> Any:

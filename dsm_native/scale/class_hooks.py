@@ -9,7 +9,7 @@ So a node records the state that the hook can reach, and restores that in place 
 covers globals, closures, attributes and built-in containers. The search ends at modules and at
 libraries' objects with their own reduction, such as loggers, which may belong to a module. It
 follows only the class attributes that the hook's code names, because other threads may be using
-the rest.
+the rest. A hook may also create an instance, so a short search from the constructors follows.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from dsm_native.shipping.pickling import is_importable, is_received
 
 # Each class costs one search, which these limits keep short if its hook names large data.
 ITEMS_MAX = 2000  # of a container whose items are searched too
-OBJECTS_MAX = 20_000  # the nearest ones
+OBJECTS_MAX, CONSTRUCTOR_OBJECTS_MAX = 20_000, 200  # the nearest ones
 _CONTAINERS = (OrderedDict, dict, list, set, deque)
 _STANDARD = (*_CONTAINERS, tuple, Counter, defaultdict, SimpleNamespace)
 _CONSTANTS = {int, float, str, bytes, bool, type(None)}
-_CREATORS = "__init_subclass__", "__prepare__", "__new__", "__init__"
+_CONSTRUCTORS = "__new__", "__init__"
 _METHODS = (FunctionType, classmethod, staticmethod)
 _CACHED = type(cache(int))
 _ABSENT = object()
@@ -66,18 +66,23 @@ class Record:
 
     def __init__(self, roots: Iterable[Any], omitted: Container[object]) -> None:
         self._omitted, self._restorers = omitted, list[Callable[[], None]]()
-        self._names = {*_CREATORS}  # of the class attributes to follow
-        self._unnamed = dict[str, list[Any]]()  # the other ones so far
-        waiting, seen = deque(roots), dict[int, Any]()
-        while waiting and len(seen) < OBJECTS_MAX:
-            if id(value := waiting.popleft()) not in seen:
-                seen[id(value)] = value
-                waiting += [one for one in self._add(value) if type(one) not in _CONSTANTS]
+        self._names = {"__init_subclass__", "__prepare__", *_CONSTRUCTORS}  # attributes to follow
+        self._unnamed = dict[str, list[Any]]()  # the other class attributes so far
+        self._seen, self._constructors = dict[int, Any](), deque[Any]()
+        self._layouts = dict[int, list[MemberDescriptorType] | None]()  # by the id of the type
+        self._search(deque(roots), OBJECTS_MAX)
+        self._search(self._constructors, len(self._seen) + CONSTRUCTOR_OBJECTS_MAX)
 
     def restore(self) -> None:
         """Undo the changes since the record was made."""
         for restore in self._restorers:
             restore()
+
+    def _search(self, waiting: deque[Any], objects_max: int) -> None:
+        while waiting and len(self._seen) < objects_max:
+            if id(value := waiting.popleft()) not in self._seen:
+                self._seen[id(value)] = value
+                waiting += [one for one in self._add(value) if type(one) not in _CONSTANTS]
 
     def _add(self, value: Any) -> Iterable[Any]:
         """Record one object, and return those to which it refers."""
@@ -100,8 +105,14 @@ class Record:
             return value.func, value.args, value.keywords
         if kind in (classmethod, staticmethod, property):
             return [value.fget if kind is property else value.__func__]
-        items: list[Any] = []
-        if not _is_copy(kind):
+        return self._add_instance(value, kind)
+
+    def _add_instance(self, value: Any, kind: type) -> Iterable[Any]:
+        found, items = list[Any](), list[Any]()
+        if id(kind) not in self._layouts:
+            self._layouts[id(kind)] = _list_slots(kind) if _is_copy(kind) else None
+            found += kind, *_list_special_methods(kind)
+        if (slots := self._layouts[id(kind)]) is None:
             return ()
         if issubclass(kind, _CONTAINERS):
             base = next(one for one in _CONTAINERS if issubclass(kind, one))
@@ -109,10 +120,10 @@ class Record:
             self._restorers.append(partial(_restore_items, base, value, items))
         elif issubclass(kind, tuple):
             items = [*tuple.__iter__(value)]
-        found = [kind, *_list_special_methods(kind), *(items if len(items) <= ITEMS_MAX else ())]
+        found += items if len(items) <= ITEMS_MAX else ()
         with contextlib.suppress(AttributeError):
             found.append(object.__getattribute__(value, "__dict__"))
-        for slot in _list_slots(kind):
+        for slot in slots:
             with contextlib.suppress(AttributeError):  # it is empty
                 found.append(slot.__get__(value))
                 self._restorers.append(partial(slot.__set__, value, found[-1]))
@@ -124,6 +135,11 @@ class Record:
             self._restorers.append(partial(_restore_attributes, kind, attributes))
         else:  # a library keeps its state, but its methods may name those of the script
             attributes = {name: one for name, one in attributes.items() if type(one) in _METHODS}
+        if not issubclass(kind, type):  # the constructors of a metaclass are hooks
+            self._constructors += [attributes.get(name) for name in _CONSTRUCTORS]
+            attributes = {
+                name: one for name, one in attributes.items() if name not in _CONSTRUCTORS
+            }
         for name in attributes.keys() - self._names:
             self._unnamed.setdefault(name, []).append(attributes[name])
         named = [attributes[name] for name in attributes.keys() & self._names]
@@ -153,14 +169,17 @@ def _list_names(code: CodeType) -> set[str]:
 
 def _list_special_methods(kind: type) -> list[Any]:
     """Return the script's methods that an operator on an instance may call."""
-    owners = filter(is_received, kind.__mro__)
-    return [one for owner in owners for name, one in vars(owner).items() if name.endswith("__")]
+    attributes = [one for owner in filter(is_received, kind.__mro__) for one in vars(owner).items()]
+    return [one for name, one in attributes if name.endswith("__") and name not in _CONSTRUCTORS]
 
 
 def _list_slots(kind: type) -> list[MemberDescriptorType]:
     owners = [owner for owner in kind.__mro__ if "__slots__" in vars(owner)]
     return [
-        one for owner in owners for one in vars(owner).values() if type(one) is MemberDescriptorType
+        one
+        for owner in owners
+        for one in vars(owner).values()
+        if type(one) is MemberDescriptorType and one.__objclass__ is owner
     ]
 
 

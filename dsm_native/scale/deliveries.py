@@ -68,6 +68,7 @@ class _Overlap(NamedTuple):
     has_moved: bool
     has_earlier: bool
     has_later: bool
+    is_covered: bool
 
 
 class Entry:
@@ -137,12 +138,26 @@ class Draft:
         self._table = table = PartTable(*(content.table for content in contents))
         self._frames = FrameInternals(content.objects for content in contents)
         table.exclude(self._frames.internals)
-        self._holders = [key for key in (entries if table else ()) if self._is_holder(key)]
-        usable = [key for key in self._holders if self._is_usable(key)]
+        usable = self._find_usable()
         versions = {entries[key].version for key in (*usable, *self._values)}
         self._usable = [key for key in usable if versions.isdisjoint(entries[key].originals)]
         unusable = set(self._holders).difference(self._usable)
         return [key for key in self._values if key in unusable or versions & entries[key].originals]
+
+    def _find_usable(self) -> list[Key]:
+        """List the holders, and return the usable ones. Skip those that would add no place."""
+        entries, usable, covered = self._entries, list[Key](), None
+        self._holders = list[Key]()
+        for key in [key for key in (entries if self._table else ()) if self._is_holder(key)]:
+            if covered and key not in self._checked and entries[key].overlap(covered).is_covered:
+                continue
+            self._holders.append(key)
+            if self._is_usable(key):
+                usable.append(key)
+                if not entries[key].originals:
+                    covered = covered or PartTable(self._table)
+                    covered.take_places(entries[key].table)
+        return usable
 
     def _is_holder(self, key: Key) -> bool:
         return self._entries[key].overlap(self._table).exists

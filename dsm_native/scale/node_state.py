@@ -74,7 +74,8 @@ _tokens = weakref.WeakKeyDictionary[type, bytes]()
 def name_class(kind: type) -> bytes:
     """Return the token by which pickles refer to a class of this process."""
     token = _tokens.get(kind) or _tokens.setdefault(kind, urandom(12))
-    _classes[token] = kind
+    if _classes.get(token) is not kind:
+        _classes[token] = kind
     return token
 
 

@@ -279,11 +279,11 @@ class HostsPool:
         if (size := operator.index(size)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {size}")
         layout = SINGLE if size == 1 else TIMED if self._is_timed else LISTED
-        count = _count_items(items)
+        count = _count_items(items)  # 0 for an iterator
         if size > 1:
             size = min(size, GROUP_MAX) if self._is_timed else size
             items = _cut_chunks(items, size)
-        sender = BatchSender(self._session, func, layout, size, is_star)
+        sender = BatchSender(self._session, func, layout, size, is_star, is_lazy=not count)
         self._capacity.refresh()
         stream = Stream(sender, self._capacity, total=-(-count // size), **options)
         stream.start(items)

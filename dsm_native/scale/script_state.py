@@ -10,7 +10,8 @@ therefore holds none of them, and only refers to the script's classes and top-le
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
-  manifest has grown GROWTHS_MAX times, the items carry new ones themselves.
+  manifest has grown GROWTHS_MAX times, the items carry new ones themselves. They would copy the
+  data that a class shares with the manifest, so such a class is still delivered.
 - A class that an input defines may have a hook that changes globals (class_hooks.py). Those are
   checked again when an item first uses the class.
 """
@@ -25,10 +26,10 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from functools import cache, partial
 from types import FunctionType
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
-from dsm_native._native.weak_set import WeakSet
 from dsm_native.scale.class_hooks import list_hook_owners
 from dsm_native.scale.deliveries import (
     Content,
@@ -53,10 +54,10 @@ from dsm_native.scale.node_state import (
     register_class,
 )
 from dsm_native.scale.stored_values import ValueStore, digest_parts
-from dsm_native.shipping.namespaces import ORIGIN
+from dsm_native.shipping.namespaces import ORIGIN, Globals
 from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import is_dispatcher, is_pickled_by_value, known_by_name
-from dsm_native.shipping.sharing import has_identity, is_mutable
+from dsm_native.shipping.sharing import has_identity, is_mutable, list_code_parts
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
@@ -117,45 +118,73 @@ class ScriptState:
 class Snapshot:
     """Pickles the parts of one call or map. Each global is checked when a part first uses it.
 
+    Args:
+        state: That of the pool.
+        is_lazy: Whether the input runs between two parts, and may thus define classes.
+
     Attributes:
-        manifest: The pickled `Manifest` for all parts so far, and its `Needs`. Any thread may read
-            it. Only one may call `split`.
+        encode_manifest: Returns the pickled `Manifest` for all parts so far, and its `Needs`. Any
+            thread may call it. Only one may call `split`.
     """
 
-    def __init__(self, state: ScriptState) -> None:
-        self._state = state
+    def __init__(self, state: ScriptState, is_lazy: bool = False) -> None:
+        self._state, self._is_lazy = state, is_lazy
         self._placed: dict[Key, tuple[int, Delivery, int]] = {}
         self._classes: set[type] = set()  # results refer to them
-        self._carried = WeakSet[type]()  # the classes with hooks that items have carried
+        self._carried = WeakKeyDictionary[type, bool]()  # by the items; whether each has hooks
         self._bases: dict[Key, tuple[Content, _Uses]] = {}  # measured once for each class
         self._namespaces: dict[int, dict[str, Any]] = {}
         self._growths = 0
-        self.manifest = pickle.dumps(Manifest([], {}, {})), Needs(state.engine)
+        self.encode_manifest = cache(partial(_encode_manifest, state.engine, {}, {}))
 
     def split(self, value: Any, needs: Needs, bytes_min: int = PARCEL_BYTES_MIN) -> Parts:
         """Pickle a function, arguments or classes, and deliver the globals that they use."""
-        uses, hooked = _Uses([], {}), set[type]()
-        extension = partial(self._reduce_part, uses, hooked)
-        parts = needs.split(value, bytes_min, extension=extension, creation=_guard_hooks)
-        if hooked or uses.names or not self._classes.issuperset(uses.classes):
+        uses, new = _Uses([], {}), _Uses([], {})
+        extension = partial(self._reduce_part, uses, new)
+        parts = needs.split(value, bytes_min, extension=extension, creation=self._guard_hooks)
+        if new.classes or uses.names or not self._classes.issuperset(uses.classes):
+            for known in self._classes.intersection(uses.classes):  # a class table repeats them
+                del uses.classes[known]
+            finders = {kind: self._find_data(kind, uses) for kind in new.classes}
+            self._carried.update({k: _has_script_hooks(k, v) for k, v in new.classes.items()})
             with self._state.lock:
-                self._add(uses, has_new_hooks=bool(hooked))
-            self._carried |= hooked
+                self._add(uses, any(self._carried[kind] for kind in new.classes))
+                if sharing := {k: v for k, v in new.classes.items() if self._has_any(finders[k])}:
+                    self._add(_Uses([], sharing), has_new_hooks=False)
+            if not self._classes.isdisjoint(new.classes):  # the items need not carry those
+                return self.split(value, needs, bytes_min)
         return parts
+
+    def _find_data(self, kind: type, uses: _Uses) -> PartFinder:
+        """Find the parts that an item carries with a class. Add what it refers to, to `uses`."""
+        finder, extension = (
+            PartFinder(has_identity),
+            partial(self._reduce_part, uses, _Uses([], {})),
+        )
+        Needs(self._state.engine).split(kind, extension=extension, references=finder.start)
+        finder.table.exclude(list_code_parts(finder.objects))
+        return finder
+
+    def _has_any(self, finder: PartFinder) -> bool:
+        """Return whether the manifest has one of the parts."""
+        entries = self._state.entries
+        return any(
+            entries[key].overlap(finder.table).exists for key in self._placed.keys() & entries
+        )
 
     # ---- pickler extensions ----------------------------------------------------------------------
 
-    def _reduce_part(self, uses: _Uses, hooked: set[type], value: Any, by_value: Any) -> Any:
+    def _reduce_part(self, uses: _Uses, new: _Uses, value: Any, by_value: Any) -> Any:
         """Refer to top-level functions and sentinels by name, as the standard pool does.
 
-        `hooked` receives the classes with hooks that an item carries for the first time.
+        `new` receives the classes that an item carries for the first time.
         """
         place = None
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
             if type(value) is FunctionType:
                 return by_value(value)  # with private globals
-            if value not in self._carried and _has_script_hooks(value, by_value):
-                hooked.add(value)
+            if value not in self._carried and _is_definition(by_value(value)):
+                new.classes[value] = by_value
             return None
         if type(value) in (FunctionType, _CACHED):
             place = _find_definition(value)
@@ -194,6 +223,11 @@ class Snapshot:
             return reduction
         return None
 
+    def _guard_hooks(self, kind: type, create: Callable[..., type], by_value: Any) -> Any:
+        if (is_hooked := self._carried.get(kind)) is None:
+            is_hooked = _has_script_hooks(kind, by_value)
+        return partial(create_hooked, name_class(kind), create) if is_hooked else create
+
     # ---- finding changes -------------------------------------------------------------------------
 
     def _add(self, uses: _Uses, has_new_hooks: bool) -> None:
@@ -201,7 +235,7 @@ class Snapshot:
         found = self._walk(uses, self._placed, self._classes)
         known = found.classes | self._classes
         has_new_hooks |= any(known.intersection(list_hook_owners(one)) for one in found.classes)
-        if self._placed and has_new_hooks:
+        if self._is_lazy and self._placed and has_new_hooks:
             # The input may have defined a class just now, and its hook has then changed globals.
             found = self._walk(uses, (), ())
         if all(self._placed.get(key, (0,))[0] == entries[key].version for key in found.values):
@@ -360,35 +394,33 @@ class Snapshot:
         listed = [
             values[key] if key[1] else Deferred(register_class, key[0], values[key]) for key in due
         ]
-        draft.deliver(
-            listed, Needs(self._state.engine), self._state.store, reduce, creation=_guard_hooks
-        )
+        needs = Needs(self._state.engine)
+        draft.deliver(listed, needs, self._state.store, reduce, creation=self._guard_hooks)
 
     def _publish(self) -> None:
-        deliveries = list_ancestry(one for _, one, _ in self._placed.values())
-        places = [
-            (one.number, at, key, version) for key, (version, one, at) in self._placed.items()
-        ]
-        manifest = Manifest(
-            sorted(places),
-            {
-                number: (one.stored, [parent.number for parent in one.parents], one.keys)
-                for number, one in deliveries.items()
-            },
-            {origin: _describe_module(one) for origin, one in self._namespaces.items()},
-        )
-        needs = Needs(self._state.engine, *(one.needs for one in deliveries.values()))
-        self.manifest, self._growths = (pickle.dumps(manifest, 5), needs), self._growths + 1
+        modules = {origin: _describe_module(one) for origin, one in self._namespaces.items()}
+        encode = partial(_encode_manifest, self._state.engine, self._placed.copy(), modules)
+        self.encode_manifest, self._growths = cache(encode), self._growths + 1
+
+
+def _encode_manifest(
+    engine: Engine, placed: dict[Key, tuple[int, Delivery, int]], modules: dict[int, Globals]
+) -> tuple[bytes, Needs]:
+    deliveries = list_ancestry(one for _, one, _ in placed.values())
+    manifest = Manifest(
+        sorted((one.number, at, key, version) for key, (version, one, at) in placed.items()),
+        {
+            number: (one.stored, [parent.number for parent in one.parents], one.keys)
+            for number, one in deliveries.items()
+        },
+        modules,
+    )
+    return pickle.dumps(manifest, 5), Needs(engine, *(one.needs for one in deliveries.values()))
 
 
 def _has_script_hooks(kind: type, by_value: Any) -> bool:
     """Return whether code of the script's classes may run when this one is created."""
     return any(_is_definition(by_value(owner)) for owner in list_hook_owners(kind))
-
-
-def _guard_hooks(kind: type, create: Callable[..., type], by_value: Any) -> Callable[..., type]:
-    is_hooked = _has_script_hooks(kind, by_value)
-    return partial(create_hooked, name_class(kind), create) if is_hooked else create
 
 
 def _key_of_class(kind: type) -> Key:

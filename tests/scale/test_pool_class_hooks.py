@@ -4,13 +4,12 @@ import asyncio
 import os
 import signal
 import sys
-from operator import attrgetter, methodcaller
+from operator import methodcaller
 
 import pytest
 from dask_hosts import shared_host
 
 from dsm_native.scale import HostsPool, script_state
-from dsm_native.scale.batch_sender import SECTION_CLASSES
 from dsm_native.scale.class_hooks import Record
 
 TABLES = """
@@ -144,13 +143,6 @@ def test_hook_runs_once_for_a_class_that_many_items_carry(pool, main, run, call)
     assert sorted(names) == sorted(one.__name__ for one in kinds)
 
 
-def test_later_classes_of_an_input_do_not_pickle_each_earlier_one_again(pool, main, run):
-    run("class Size:\n def __reduce__(self): self.count += 1; return int, (7,)\n count = 0")
-    kinds = [type(f"Kind{at}", (), {"size": main.Size()}) for at in range(200)]
-    assert list(pool.imap(attrgetter("size"), (kind() for kind in kinds))) == [7] * 200
-    assert max(kind.size.count for kind in kinds) <= 2 * SECTION_CLASSES
-
-
 def test_items_of_many_classes_neither_change_the_tables_nor_grow_the_manifest(pool, main, run):
     run(f"{TABLES}\ndef find(item): return item.note()[-1], len(NAMES)")
     kinds = [type(f"Kind{at}", (main.Base,), {"__module__": "__main__"}) for at in range(100)]
@@ -242,6 +234,25 @@ def test_object_without_readable_attributes_is_passed_over():
         table.append(1)
         record.restore()
     assert len(table) == 1
+
+
+def test_read_only_member_is_passed_over(run, call):
+    run("class Point(complex):\n __slots__ = ()\n x = complex.real\nORIGIN = Point(1, 2)")
+    run("class Base:\n def __init_subclass__(cls): cls.x = ORIGIN.x\nclass A(Base): pass")
+    assert call("A.x") == 1
+
+
+def test_changes_of_a_constructor_that_a_hook_calls_are_undone(run, call):
+    run("TABLE = {'names': []}\nclass Base:\n def __init_subclass__(cls): cls()")
+    run("Base.__init__ = lambda self: TABLE['names'].append(1)\nclass A(Base): pass")
+    assert call("TABLE") == {"names": [1]}
+    assert call("A and TABLE") == {"names": [1]}
+
+
+def test_data_of_a_constructor_is_not_searched_whole(run, call):
+    run("from dsm_native.scale.class_hooks import Record\nROWS = [[] for _ in range(2000)]")
+    run("class Base:\n def __init_subclass__(cls): pass\n def __init__(self): self.rows = ROWS")
+    assert 100 < call("len(Record([Base], ())._seen)") < 500
 
 
 def test_callback_that_a_hook_hands_to_a_module_has_the_pools_globals(run, call):

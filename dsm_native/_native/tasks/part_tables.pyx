@@ -128,13 +128,14 @@ cdef class PartTable:
     def compare(self, PartTable other not None):
         """Describe the delivered parts of this table that the other one has too.
 
-        Returns whether there are any, whether one has moved, and whether one has an earlier or a
-        later place than in the other table.
+        Returns whether there are any, whether one has moved, whether one has an earlier or a
+        later place than in the other table, and whether the other table has the places of all.
         """
         cdef Part *own
         cdef Part *theirs
         cdef size_t at
         cdef bint has_any = False, has_moved = False, has_earlier = False, has_later = False
+        cdef bint is_covered = True
         for at in range(min(self.count, other.count)):
             if self.pair(other, at, &own, &theirs):
                 if own.place > EXCLUDED and theirs.place != EXCLUDED:
@@ -142,7 +143,8 @@ cdef class PartTable:
                     has_moved |= own.place == MOVED
                     has_earlier |= FIRST_PLACE <= own.place < theirs.place
                     has_later |= FIRST_PLACE <= theirs.place < own.place
-        return has_any, has_moved, has_earlier, has_later
+                    is_covered &= own.place == theirs.place
+        return has_any, has_moved, has_earlier, has_later, is_covered
 
     def take_places(self, PartTable other not None):
         """Fill in the places that the other table has. Return the numbers of their deliveries."""
