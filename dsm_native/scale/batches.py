@@ -122,7 +122,7 @@ def _create_runner(task: Task, state: PoolState, record: memoryview) -> Callable
     function = None
     if not is_fresh:
         function = adapt(load_copy() if task.is_fresh else state.get_function(task.function))
-    classes: Any = task.classes and state.load(pickle.loads, task.classes)
+    classes: Any = task.classes and state.get_classes(task.classes)
     dump, has_failed, observed = _create_encoder(state, layout), False, b""
 
     def run_entry(entry: Any) -> Any:

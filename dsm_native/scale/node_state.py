@@ -149,6 +149,7 @@ class PoolState(Namespaces):
         self._owned_classes: set[type] = set()
         self._hooked = weakref.WeakValueDictionary[bytes, type]()  # by token; their hooks have run
         self._functions: dict[Any, Any] = {}  # the most recently used one is last
+        self._table: tuple[object, Callable[[], list[Any]]] = None, list
 
     def set_up(self, manifest: bytes, initializer: Stored) -> None:
         """Run the initializer. After a failure, the next batch runs it again."""
@@ -283,6 +284,12 @@ class PoolState(Namespaces):
         if len(self._functions) > FUNCTIONS_MAX:
             del self._functions[next(iter(self._functions))]
         return known[1]
+
+    def get_classes(self, table: bytes) -> list[Any]:
+        """Return a class table. The latest one is retained, with the state of its classes."""
+        if self._table[0] != (key := (table, self._pickled_manifest)):
+            self._table = key, self.load_function(lambda: pickle.loads(table).copy)
+        return self._table[1]()
 
     def reduce_result(self, value: Any, _by_value: Any) -> Any:
         """As a pickler extension, refer to the classes that the submitter has sent."""

@@ -397,3 +397,19 @@ def test_new_class_does_not_check_every_holder_of_its_data(pool, monkeypatch):
     )
     assert pool.map(bool, [*map(main.create, range(100))], chunksize=1) == [True] * 100
     assert 100 <= sys.pickled < 20 * 100
+
+
+def test_node_unpickles_a_class_table_once_and_sees_the_scripts_changes(pool):
+    main = run_script(
+        "import sys\nclass Size:\n def __init__(self, value): self.value = value\n"
+        " def __setstate__(self, state):\n"
+        "  vars(self).update(state); sys.sizes = getattr(sys, 'sizes', 0) + 1\n"
+        "def read(item): return item.size.value\ndef count(): return vars(sys).pop('sizes', 0)"
+    )
+    kinds = [type(f"Kind{at}", (), {"size": main.Size(1)}) for at in range(20)]
+    items = [kind() for kind in kinds] * 200
+    for value in 1, 2, 1:
+        kinds[-1].size = main.Size(value)
+        assert pool.apply(main.read, [items[-1]]) == value
+        assert pool.map(main.read, items, chunksize=1) == ([1] * 19 + [value]) * 200
+    assert 20 <= pool.apply(main.count) < 100  # at most once for each length of each table
