@@ -9,7 +9,8 @@ So a node records the state that the hook can reach, and restores that in place 
 covers globals, closures, attributes and built-in containers. The search ends at modules and at
 libraries' objects with their own reduction, such as loggers, which may belong to a module. It
 follows only the class attributes that the hook's code names, because other threads may be using
-the rest. A hook may also create an instance, so a short search from the constructors follows.
+the rest. A hook may also create an instance, so a search from the constructors follows. Those often
+read large tables, of whose items it covers few.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ from dsm_native.shipping.pickling import is_importable, is_received
 
 # Each class costs one search, which these limits keep short if its hook names large data.
 ITEMS_MAX = 2000  # of a container whose items are searched too
-OBJECTS_MAX, CONSTRUCTOR_OBJECTS_MAX = 20_000, 200  # the nearest ones
+OBJECTS_MAX = 20_000  # the nearest ones
+TABLE_ITEMS_MIN = 64  # of a container whose items are searched last
+TABLE_OBJECTS_MAX = 500  # within the tables of constructors
 _CONTAINERS = (OrderedDict, dict, list, set, deque)
 _STANDARD = (*_CONTAINERS, tuple, Counter, defaultdict, SimpleNamespace)
 _CONSTANTS = {int, float, str, bytes, bool, type(None)}
@@ -70,16 +73,20 @@ class Record:
         self._unnamed = dict[str, list[Any]]()  # the other class attributes so far
         self._seen, self._constructors = dict[int, Any](), deque[Any]()
         self._layouts = dict[int, list[MemberDescriptorType] | None]()  # by the id of the type
-        self._search(deque(roots), OBJECTS_MAX)
-        self._search(self._constructors, len(self._seen) + CONSTRUCTOR_OBJECTS_MAX)
+        self._rows = deque[Any]()  # the items of tables
+        for first, rows_max in (deque(roots), OBJECTS_MAX), (self._constructors, TABLE_OBJECTS_MAX):
+            self._search(first, OBJECTS_MAX)
+            self._search(self._rows, rows_max)
+            self._rows.clear()
 
     def restore(self) -> None:
         """Undo the changes since the record was made."""
         for restore in self._restorers:
             restore()
 
-    def _search(self, waiting: deque[Any], objects_max: int) -> None:
-        while waiting and len(self._seen) < objects_max:
+    def _search(self, waiting: deque[Any], count: int) -> None:
+        end = len(self._seen) + count
+        while waiting and len(self._seen) < end:
             if id(value := waiting.popleft()) not in self._seen:
                 self._seen[id(value)] = value
                 waiting += [one for one in self._add(value) if type(one) not in _CONSTANTS]
@@ -120,7 +127,10 @@ class Record:
             self._restorers.append(partial(_restore_items, base, value, items))
         elif issubclass(kind, tuple):
             items = [*tuple.__iter__(value)]
-        found += items if len(items) <= ITEMS_MAX else ()
+        if len(items) < TABLE_ITEMS_MIN:
+            found += items
+        elif len(items) <= ITEMS_MAX:
+            self._rows += [one for one in items if type(one) not in _CONSTANTS]
         with contextlib.suppress(AttributeError):
             found.append(object.__getattribute__(value, "__dict__"))
         for slot in slots:

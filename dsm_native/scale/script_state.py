@@ -11,7 +11,8 @@ therefore holds none of them, and only refers to the script's classes and top-le
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
   manifest has grown GROWTHS_MAX times, the items carry new ones themselves. They would copy the
-  data that a class shares with the manifest, so such a class is still delivered.
+  data that a class shares with the manifest, so such a class is still delivered. Each delivery
+  costs more than the last. After CLASSES_MAX classes, only data whose copy would be unequal counts.
 - A class that an input defines may have a hook that changes globals (class_hooks.py). Those are
   checked again when an item first uses the class.
 """
@@ -24,6 +25,7 @@ import sys
 import threading
 from collections.abc import Callable, Container, Iterable, Mapping
 from functools import cache, partial
+from itertools import filterfalse
 from types import FunctionType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -61,7 +63,7 @@ from dsm_native.shipping.sharing import has_identity, is_mutable, list_code_part
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
-GROWTHS_MAX = 16
+GROWTHS_MAX, CLASSES_MAX = 16, 100
 _ABSENT = object()
 _CACHED = type(cache(int))
 _CACHES = "_abc_impl", "__slotnames__"  # the attributes that Python adds to a class for itself
@@ -145,32 +147,31 @@ class Snapshot:
         if new.classes or uses.names or not self._classes.issuperset(uses.classes):
             for known in self._classes.intersection(uses.classes):  # a class table repeats them
                 del uses.classes[known]
-            finders = {kind: self._find_data(kind, uses) for kind in new.classes}
+            data = self._find_data([*new.classes], uses) if new.classes else None
             self._carried.update({k: _has_script_hooks(k, v) for k, v in new.classes.items()})
             with self._state.lock:
                 self._add(uses, any(self._carried[kind] for kind in new.classes))
-                if sharing := {k: v for k, v in new.classes.items() if self._has_any(finders[k])}:
-                    self._add(_Uses([], sharing), has_new_hooks=False)
+                if data is not None and self._has_any(data.table):
+                    self._add(new, has_new_hooks=False)
             if not self._classes.isdisjoint(new.classes):  # the items need not carry those
                 return self.split(value, needs, bytes_min)
         return parts
 
-    def _find_data(self, kind: type, uses: _Uses) -> PartFinder:
-        """Find the parts that an item carries with a class. Add what it refers to, to `uses`."""
-        finder, extension = (
-            PartFinder(has_identity),
-            partial(self._reduce_part, uses, _Uses([], {})),
-        )
-        Needs(self._state.engine).split(kind, extension=extension, references=finder.start)
-        finder.table.exclude(list_code_parts(finder.objects))
+    def _find_data(self, classes: list[type], uses: _Uses) -> PartFinder:
+        """Find the parts that an item carries with classes. Add their references to `uses`."""
+        finder, needs = PartFinder(has_identity), Needs(self._state.engine)
+        extension = partial(self._reduce_part, uses, _Uses([], {}))
+        needs.split(classes, extension=extension, references=finder.start)
+        if len(self._classes) < CLASSES_MAX:
+            finder.table.exclude(list_code_parts(finder.objects))
+        else:
+            finder.table.exclude(filterfalse(_is_unique, finder.objects))
         return finder
 
-    def _has_any(self, finder: PartFinder) -> bool:
+    def _has_any(self, parts: PartTable) -> bool:
         """Return whether the manifest has one of the parts."""
         entries = self._state.entries
-        return any(
-            entries[key].overlap(finder.table).exists for key in self._placed.keys() & entries
-        )
+        return any(entries[key].overlap(parts).exists for key in self._placed.keys() & entries)
 
     # ---- pickler extensions ----------------------------------------------------------------------
 
@@ -421,6 +422,13 @@ def _encode_manifest(
 def _has_script_hooks(kind: type, by_value: Any) -> bool:
     """Return whether code of the script's classes may run when this one is created."""
     return any(_is_definition(by_value(owner)) for owner in list_hook_owners(kind))
+
+
+def _is_unique(value: Any) -> bool:
+    """Return whether the value is a sentinel or a script's object that equals only itself."""
+    kind: Any = type(value)
+    is_own = kind is object or is_pickled_by_value(str(kind.__module__))
+    return is_own and kind.__eq__ is object.__eq__
 
 
 def _key_of_class(kind: type) -> Key:

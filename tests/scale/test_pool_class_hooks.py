@@ -243,16 +243,17 @@ def test_read_only_member_is_passed_over(run, call):
 
 
 def test_changes_of_a_constructor_that_a_hook_calls_are_undone(run, call):
-    run("TABLE = {'names': []}\nclass Base:\n def __init_subclass__(cls): cls()")
-    run("Base.__init__ = lambda self: TABLE['names'].append(1)\nclass A(Base): pass")
-    assert call("TABLE") == {"names": [1]}
-    assert call("A and TABLE") == {"names": [1]}
+    run("ROWS, TABLE = [[] for _ in range(2000)], {'names': [[]]}")
+    run("class Base:\n def __init_subclass__(cls): cls()")
+    run("Base.__init__ = lambda self: ROWS and TABLE['names'][0].append(1)\nclass A(Base): pass")
+    assert call("TABLE") == {"names": [[1]]}
+    assert call("A and TABLE") == {"names": [[1]]}
 
 
 def test_data_of_a_constructor_is_not_searched_whole(run, call):
     run("from dsm_native.scale.class_hooks import Record\nROWS = [[] for _ in range(2000)]")
     run("class Base:\n def __init_subclass__(cls): pass\n def __init__(self): self.rows = ROWS")
-    assert 100 < call("len(Record([Base], ())._seen)") < 500
+    assert 100 < call("len(Record([Base], ())._seen)") < 1000
 
 
 def test_callback_that_a_hook_hands_to_a_module_has_the_pools_globals(run, call):

@@ -17,7 +17,7 @@ import pytest
 from dask_hosts import shared_host
 
 from dsm_native.scale import HostsPool, deliveries
-from dsm_native.scale.script_state import GROWTHS_MAX
+from dsm_native.scale.script_state import CLASSES_MAX, GROWTHS_MAX
 from dsm_native.shipping.frames import FrameInternals
 
 SCRIPT = """
@@ -358,8 +358,19 @@ def test_each_of_many_classes_shares_its_data_with_the_globals(pool, first, padd
         "def create(has_unit):\n class Kind:\n  unit = UNIT if has_unit else None\n return Kind()\n"
         "def look_up(item): return FACTORS.get(item[0].unit)"
     )
-    items = ((main.create(at >= first), bytes(padding)) for at in range(60))
-    assert list(pool.imap(main.look_up, items)) == [None] * first + [7] * (60 - first)
+    items = ((main.create(at >= first), bytes(padding)) for at in range(150))
+    assert list(pool.imap(main.look_up, items)) == [None] * first + [7] * (150 - first)
+
+
+def test_classes_that_share_a_container_do_not_grow_the_manifest_without_end(pool):
+    main = run_script(
+        "ROWS = [1]\ndef create(_): return type('Kind', (), {'rows': ROWS})()\n"
+        "def compare(item): return item.rows is ROWS, item.rows == ROWS"
+    )
+    same, equal = zip(*pool.imap(main.compare, map(main.create, range(200))), strict=True)
+    assert all(same[:CLASSES_MAX])
+    assert all(equal)
+    assert sum(not name for _, name in pool._session.open()[1].entries) == CLASSES_MAX
 
 
 def test_many_classes_share_their_data_with_each_other(pool):
