@@ -149,6 +149,7 @@ class PoolState(Namespaces):
         self._owned_classes: set[type] = set()
         self._hooked = weakref.WeakValueDictionary[bytes, type]()  # by token; their hooks have run
         self._functions: dict[Any, Any] = {}  # the most recently used one is last
+        # The key of the latest class table, and a function that restores and returns its classes.
         self._table: tuple[object, Callable[[], list[Any]]] = None, list
 
     def set_up(self, manifest: bytes, initializer: Stored) -> None:
@@ -328,7 +329,7 @@ def create_hooked(token: bytes, create: Callable[..., type], *definition: Any) -
     """
     state = namespaces.find_active()[0]
     assert isinstance(state, PoolState)
-    if (kind := state._hooked.get(token)) is None:  # or the hooks would run for a duplicate
+    if (kind := state._hooked.get(token)) is None:  # cloudpickle would rerun the hooks on a copy
         record = Record(definition, state._owned | state._owned_classes)
         try:
             kind = create(*definition)

@@ -362,6 +362,15 @@ def test_each_of_many_classes_shares_its_data_with_the_globals(pool, first, padd
     assert list(pool.imap(main.look_up, items)) == [None] * first + [7] * (150 - first)
 
 
+def test_each_of_many_classes_shares_a_local_function_with_the_globals(pool):
+    main = run_script(
+        "STEP = (lambda: lambda: 1)()\nCOSTS = {STEP: 3}\n"
+        "def create(_): return type('Kind', (), {'step': staticmethod(STEP)})()\n"
+        "def look_up(item): return COSTS.get(item.step)"
+    )
+    assert list(pool.imap(main.look_up, map(main.create, range(40)))) == [3] * 40
+
+
 def test_classes_that_share_a_container_do_not_grow_the_manifest_without_end(pool):
     main = run_script(
         "ROWS = [1]\ndef create(_): return type('Kind', (), {'rows': ROWS})()\n"
