@@ -33,7 +33,8 @@ from dsm_native.scale.meters import name_function
 from dsm_native.scale.node_state import UNLOADED
 from dsm_native.scale.parcels import Parcel, load_stored
 from dsm_native.scale.script_classes import add_script_classes
-from dsm_native.scale.script_state import ScriptState, Snapshot
+from dsm_native.scale.script_state import Snapshot
+from dsm_native.scale.script_values import ScriptState
 from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.item_types import check_for
 
@@ -121,7 +122,7 @@ class BatchSender:
 
         def encode_classes(classes: list[Any]) -> bytes | None:
             needs = Needs(session.engine)
-            data, *buffers = snapshot.split(classes, needs)
+            data, *buffers = snapshot.split_table(classes, needs)
             is_plain = not (buffers or needs.parcels or needs.handles)
             return data if is_plain and len(data) < PARCEL_BYTES_MIN else None
 

@@ -52,6 +52,9 @@ class Delivery:
         self.sources: dict[int, Delivery] = {}
 
 
+Placed = dict[Key, tuple[int, Delivery, int]]  # the version, the delivery, and the index in it
+
+
 class Content(NamedTuple):
     """Describes the pickle of one value. The last two fields are those of a `PartFinder`."""
 
@@ -125,9 +128,9 @@ class Draft:
         entries: dict[Key, Entry],
         values: dict[Key, Any],
         due: dict[Key, Content],
-        is_unchanged: Callable[[Key], bool],
+        revalidate: Callable[[Key], Content | None],
     ) -> None:
-        self._entries, self._values, self._is_unchanged = entries, values, is_unchanged
+        self._entries, self._values, self._revalidate = entries, values, revalidate
         self._due, self.parents = due, set[Delivery]()
         self._checked = set(values)
         self._classes: dict[int, tuple[int, Delivery]] = {}  # the place of each, by id
@@ -171,7 +174,7 @@ class Draft:
             if self._is_too_large(holder):
                 return False
             self._checked.add(key)
-            if not self._is_unchanged(key):
+            if self._revalidate(key) is None:
                 holder.invalidate()
         if holder.overlap(self._table).has_moved:
             holder.invalidate()
@@ -260,7 +263,7 @@ def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> 
     for key, entry in due.items():
         is_large = entry.size >= ALONE_BYTES_MIN
         is_early = len(due) > 1 and (is_large or not entry.is_first)
-        needed = due.keys() & list_reachable(key, list_used) if is_early else ()
+        needed = due.keys() & list_reachable([key], list_used) if is_early else ()
         if needed and not any((owner, CLASS) in due for owner, _ in needed):
             groups.setdefault((len(needed), entry.version if is_large else 0), []).append(key)
         else:
@@ -268,9 +271,9 @@ def group_keys(due: dict[Key, Entry], list_used: Callable[[Key], list[Key]]) -> 
     return [*(groups[rank] for rank in sorted(groups)), last]
 
 
-def list_reachable(key: Key, list_used: Callable[[Key], list[Key]]) -> set[Key]:
-    """Return the key and all keys that its value uses, directly or indirectly."""
-    found, waiting = set(), [key]
+def list_reachable(keys: list[Key], list_used: Callable[[Key], list[Key]]) -> set[Key]:
+    """Return the keys and all that their values use, directly or indirectly."""
+    found, waiting = set(), [*keys]
     while waiting:
         if (one := waiting.pop()) not in found:
             found.add(one)

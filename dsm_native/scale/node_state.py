@@ -33,7 +33,7 @@ from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.scale.boards import Board
 from dsm_native.scale.class_hooks import Record, has_complete_bases
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Stored
-from dsm_native.scale.parcels import load_stored
+from dsm_native.scale.parcels import load_resolving, load_stored
 from dsm_native.shipping import definitions, namespaces
 from dsm_native.shipping.namespaces import ORIGIN, SENT, Globals, Namespaces
 from dsm_native.shipping.pickling import number_of
@@ -144,6 +144,8 @@ class PoolState(Namespaces):
         self._held: dict[Key, tuple[int, _Loaded]] = {}  # the version, and the values with it
         self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
         self._manifest, self._pickled_manifest = Manifest([], {}, {}), b""
+        self._sources: dict[int, _Loaded] = {}  # to which the manifest's pickles have referred
+        self._displaced: dict[Key, Any] = {}  # by the values that the last pickles have carried
         self._definitions: list[Any] = []  # of the manifest, which `__main__` must have
         self._owned: set[Key] = set()
         self._owned_classes: set[type] = set()
@@ -177,8 +179,10 @@ class PoolState(Namespaces):
         """Give the globals and classes the versions of a manifest."""
         for attributes in self.own_classes.values():  # other pools may use the same classes
             attributes.restore()
+        while self._displaced:
+            self._bind(*self._displaced.popitem())
         if pickled_manifest != self._pickled_manifest:
-            self._pickled_manifest, self._definitions = b"", []
+            self._pickled_manifest, self._definitions, self._sources = b"", [], {}
             self._manifest = manifest = pickle.loads(pickled_manifest)
             for origin, special in manifest.modules.items():
                 namespace = self.shared.setdefault(origin, {**special, ORIGIN: origin, SENT: {}})
@@ -230,6 +234,19 @@ class PoolState(Namespaces):
 
     def _find_part(self, place: int) -> Any:
         return self._loaded[place // PLACES].values[place % PLACES]
+
+    def _find_shared_part(self, place: int) -> Any:
+        if (number := place // PLACES) not in self._sources:  # it may hold only replaced values
+            self._sources[number] = self._load(number)
+        return self._find_part(place)
+
+    def _displace(self, key: Key, value: Any) -> None:
+        """Bind a value until the next `apply`."""
+        owner, name = key
+        if key not in self._owned:
+            present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
+            self._displaced.setdefault(key, present.get(name))
+            self._bind(key, value)
 
     def _bind(self, key: Key, value: Any) -> None:
         owner, name = key
@@ -314,10 +331,27 @@ def _is_large(stored: Stored) -> bool:
     return bool(stored.parcels) or len(stored.stream or b"") >= PARCEL_BYTES_MIN
 
 
-def find_received(key: Key) -> Any:
-    """Return the value that the script has sent for a key, even if a call has rebound the name."""
+def _find_loading() -> PoolState:
     state = namespaces.find_active()[0]
     assert isinstance(state, PoolState)
+    return state
+
+
+def load_referring(data: bytes, *buffers: Any) -> Any:
+    """Unpickle a value that refers to the places of parts (carried_data.py)."""
+    return load_resolving(data, buffers, _find_loading()._find_shared_part)
+
+
+def bind_carried(key: Key, value: Any) -> None:
+    """Bind a value that an item carries. A retained class table does so for each run."""
+    bind = partial(_find_loading()._displace, key, value)
+    bind()
+    namespaces.restore_before_calls(bind)
+
+
+def find_received(key: Key) -> Any:
+    """Return the value that the script has sent for a key, even if a call has rebound the name."""
+    state = _find_loading()
     number, index, _, _ = next(one for one in state._manifest.places if one[2] == key)
     return state._load(number).values[index]
 
@@ -327,8 +361,7 @@ def create_hooked(token: bytes, create: Callable[..., type], *definition: Any) -
 
     The initializer's globals and classes never get the script's changes, so they keep the writes.
     """
-    state = namespaces.find_active()[0]
-    assert isinstance(state, PoolState)
+    state = _find_loading()
     if (kind := state._hooked.get(token)) is None:  # cloudpickle would rerun the hooks on a copy
         record = Record(definition, state._owned | state._owned_classes)
         try:

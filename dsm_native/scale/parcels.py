@@ -19,7 +19,7 @@ import io
 import os
 import pickle
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from posix import urandom
 from typing import Any, NoReturn
@@ -204,6 +204,11 @@ def load_stored(stored: Stored, resolve: Callable[[Any], Any] | None = None) -> 
     stream = stored.stream or buffers.pop(0)
     if resolve is None:
         return pickle.loads(stream, buffers=buffers)
+    return load_resolving(stream, buffers, resolve)
+
+
+def load_resolving(stream: Any, buffers: Sequence[Any], resolve: Callable[[Any], Any]) -> Any:
+    """Unpickle a value with persistent ids, which `resolve` maps to objects."""
     unpickler: Any = _ReferringUnpickler(io.BytesIO(stream), buffers=buffers)
     unpickler.persistent_load = resolve
     return unpickler.load()

@@ -18,7 +18,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from dsm_native._native.tasks.object_graph import find_within, have_in_common
-from dsm_native.shipping.pickling import is_importable, is_pickled_by_value
+from dsm_native.shipping.pickling import is_importable
 
 _ATOMS = {int, float, complex, str, bytes, bool, range, type(None), type(...)}
 _NOT_COPIED = (type, enum.Enum, types.ModuleType, types.CodeType, types.FrameType)
@@ -36,11 +36,6 @@ _CONSTANTS = {
 }
 # Types whose instances have no state other than that of their parts.
 _HOLDERS = (slice, partial, types.MethodType, types.BuiltinMethodType, types.MethodDescriptorType)
-_CODE_MODULES = "dataclasses", "typing"
-_CODE_TYPES = (
-    tuple, types.BuiltinMethodType, types.CellType, types.GenericAlias, types.MappingProxyType,
-    types.MethodDescriptorType, types.UnionType, types.WrapperDescriptorType,
-)  # fmt: skip
 
 
 @lru_cache(maxsize=256)
@@ -73,24 +68,6 @@ def is_copied_with_parts(kind: type) -> bool:
 def has_identity(kind: type) -> bool:
     """Return False for the types of constants and handles, whose copies are interchangeable."""
     return _rule_for(kind) not in (False, _list_wrapped)
-
-
-def list_code_parts(parts: list[Any]) -> list[Any]:
-    """Return the parts that classes share through their code, whose copies are interchangeable.
-
-    The script's own functions are not among them, because it may use one as the key of a dict.
-    """
-    functions = [one for one in parts if type(one) is types.FunctionType]
-    return [
-        *(one for one in functions if not is_pickled_by_value(str(one.__module__))),
-        *(one.__globals__.get("__path__") for one in functions),
-        *(one.__annotations__ for one in functions if getattr(one, "__annotate__", None) is None),
-        *(
-            one
-            for one in parts
-            if type(one) in _CODE_TYPES or type(one).__module__ in _CODE_MODULES
-        ),
-    ]
 
 
 def _is_listed(kind: type) -> bool:

@@ -12,8 +12,11 @@ from dask_hosts import end
 from processes import fresh_name
 from suite_ray import local_ray, ray
 
-pytest.register_assert_rewrite("test_pool_class_hooks", "test_pool_parts", "test_pool_state")
+pytest.register_assert_rewrite(
+    "test_pool_class_hooks", "test_pool_local_definitions", "test_pool_parts", "test_pool_state"
+)
 from test_pool_class_hooks import *  # noqa: E402, F403
+from test_pool_local_definitions import *  # noqa: E402, F403
 from test_pool_parts import *  # noqa: E402, F403
 from test_pool_state import *  # noqa: E402, F403
 

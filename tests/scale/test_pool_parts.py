@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import collections
-import itertools
 import os
 import pickle
 import random
 import signal
 import sys
 from functools import partial
-from operator import attrgetter
 
 import numpy as np
 import pytest
 from dask_hosts import shared_host
 
 from dsm_native.scale import HostsPool, deliveries
-from dsm_native.scale.script_state import CLASSES_MAX, GROWTHS_MAX
 from dsm_native.shipping.frames import FrameInternals
 
 SCRIPT = """
@@ -343,93 +340,3 @@ def test_generated_changes_of_the_script_arrive_with_their_identities(create_poo
                     target[:] = [[*part] if type(part) is list else part for part in target]
                 function = eval(create_call(generator), vars(main))
                 assert pool.apply(function) == function(), seed
-
-
-def run_script(statements):
-    exec(statements, vars(main := create_script()))
-    return main
-
-
-@pytest.mark.parametrize("padding", [0, 10_000], ids=["class table", "general pickler"])
-@pytest.mark.parametrize("first", [0, 30])
-def test_each_of_many_classes_shares_its_data_with_the_globals(pool, first, padding):
-    main = run_script(
-        "UNIT = Box()\nFACTORS = {UNIT: 7}\n"
-        "def create(has_unit):\n class Kind:\n  unit = UNIT if has_unit else None\n return Kind()\n"
-        "def look_up(item): return FACTORS.get(item[0].unit)"
-    )
-    items = ((main.create(at >= first), bytes(padding)) for at in range(150))
-    assert list(pool.imap(main.look_up, items)) == [None] * first + [7] * (150 - first)
-
-
-def test_each_of_many_classes_shares_a_local_function_with_the_globals(pool):
-    main = run_script(
-        "STEP = (lambda: lambda: 1)()\nCOSTS = {STEP: 3}\n"
-        "def create(_): return type('Kind', (), {'step': staticmethod(STEP)})()\n"
-        "def look_up(item): return COSTS.get(item.step)"
-    )
-    assert list(pool.imap(main.look_up, map(main.create, range(40)))) == [3] * 40
-
-
-def test_classes_that_share_a_container_do_not_grow_the_manifest_without_end(pool):
-    main = run_script(
-        "ROWS = [1]\ndef create(_): return type('Kind', (), {'rows': ROWS})()\n"
-        "def compare(item): return item.rows is ROWS, item.rows == ROWS"
-    )
-    same, equal = zip(*pool.imap(main.compare, map(main.create, range(200))), strict=True)
-    assert all(same[:CLASSES_MAX])
-    assert all(equal)
-    assert sum(not name for _, name in pool._session.open()[1].entries) == CLASSES_MAX
-
-
-def test_many_classes_share_their_data_with_each_other(pool):
-    main = run_script(
-        "def create(unit): return type('Kind', (), {'unit': unit})()\n"
-        "def compare(pair): return pair[0].unit is pair[1].unit"
-    )
-    for count in 60, 20:  # the first classes with the second unit are carried
-        units = [main.Box()] * count + [main.Box()] * (60 - count)
-        pairs = itertools.pairwise(map(main.create, units))
-        assert list(pool.imap(main.compare, pairs)) == [at != count for at in range(1, 60)]
-
-
-@pytest.mark.parametrize(
-    "kind",
-    [
-        "collections.namedtuple('Row', 'x')",
-        "dataclasses.make_dataclass('Row', [('x', typing.Optional[int])])",
-        "attrs.make_class('Row', ['x'], slots=True, on_setattr=attrs.setters.validate)",
-    ],
-)
-def test_classes_that_share_only_code_do_not_grow_the_manifest(pool, kind):
-    pytest.importorskip(kind.partition(".")[0])
-    main = run_script(f"import {kind.partition('.')[0]}\ndef create(x): return {kind}(x)")
-    assert list(pool.imap(attrgetter("x"), map(main.create, range(60)))) == list(range(60))
-    classes = [key for key in pool._session.open()[1].entries if not key[1]]
-    assert len(classes) <= 2 * GROWTHS_MAX  # attrs creates two classes at a time
-
-
-def test_new_class_does_not_check_every_holder_of_its_data(pool, monkeypatch):
-    monkeypatch.setattr(sys, "pickled", 0, raising=False)
-    main = run_script(
-        "import sys\nclass Unit:\n def __getstate__(self): sys.pickled += 1\nUNIT = Unit()\n"
-        "def create(_): return type('Kind', (), {'unit': UNIT})()"
-    )
-    assert pool.map(bool, [*map(main.create, range(100))], chunksize=1) == [True] * 100
-    assert 100 <= sys.pickled < 20 * 100
-
-
-def test_node_unpickles_a_class_table_once_and_sees_the_scripts_changes(pool):
-    main = run_script(
-        "import sys\nclass Size:\n def __init__(self, value): self.value = value\n"
-        " def __setstate__(self, state):\n"
-        "  vars(self).update(state); sys.sizes = getattr(sys, 'sizes', 0) + 1\n"
-        "def read(item): return item.size.value\ndef count(): return vars(sys).pop('sizes', 0)"
-    )
-    kinds = [type(f"Kind{at}", (), {"size": main.Size(1)}) for at in range(20)]
-    items = [kind() for kind in kinds] * 200
-    for value in 1, 2, 1:
-        kinds[-1].size = main.Size(value)
-        assert pool.apply(main.read, [items[-1]]) == value
-        assert pool.map(main.read, items, chunksize=1) == ([1] * 19 + [value]) * 200
-    assert 20 <= pool.apply(main.count) < 100  # at most once for each length of each table

@@ -1,0 +1,269 @@
+"""The local classes and functions that a `HostsPool` sends run as they would in the script."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import signal
+import sys
+from operator import attrgetter, call
+
+import pytest
+from dask_hosts import shared_host
+from test_pool_parts import create_graph, create_script
+
+from dsm_native.scale import HostsPool
+from dsm_native.scale.carried_data import CHECKS_MAX
+from dsm_native.scale.script_state import GROWTHS_MAX
+
+ENCODINGS = pytest.mark.parametrize("padding", [0, 10_000], ids=["class table", "general pickler"])
+# Each creates a callable that evaluates an expression with `own`.
+FACTORIES = {
+    "function": "def create(own): return lambda: {}",
+    "closure": "def create(own):\n class Kind(Padded):\n  def __call__(self): return {}\n"
+    " return Kind()",
+    "subclass": "class Base(Padded):\n def __call__(self):\n  own = self.own\n  return {}\n"
+    "def create(own): return type('Kind', (Base,), dict(own=own))()",
+}
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with shared_host() as started:
+        yield started
+
+
+@pytest.fixture
+def pool(hosts):
+    with HostsPool(hosts.client, cluster=hosts.names[0], nodes=1, linger=0) as opened:
+        yield opened
+
+
+def run_script(statements):
+    exec(statements, vars(main := create_script()))
+    return main
+
+
+def add_factory(main, factory, expression, padding=0):
+    exec(f"class Padded:\n def __init__(self): self.padding = bytes({padding})", vars(main))
+    exec(FACTORIES[factory].format(expression), vars(main))
+    return main
+
+
+@ENCODINGS
+@pytest.mark.parametrize("first", [0, 30])
+def test_each_of_many_classes_shares_its_data_with_the_globals(pool, first, padding):
+    main = run_script(
+        "UNIT = Box()\nFACTORS = {UNIT: 7}\n"
+        "def create(has_unit):\n class Kind:\n  unit = UNIT if has_unit else None\n return Kind()\n"
+        "def look_up(item): return FACTORS.get(item[0].unit)"
+    )
+    items = ((main.create(at >= first), bytes(padding)) for at in range(150))
+    assert list(pool.imap(main.look_up, items)) == [None] * first + [7] * (150 - first)
+
+
+def test_each_of_many_classes_shares_a_local_function_with_the_globals(pool):
+    main = run_script(
+        "STEP = (lambda: lambda: 1)()\nCOSTS = {STEP: 3}\n"
+        "def create(_): return type('Kind', (), {'step': staticmethod(STEP)})()\n"
+        "def look_up(item): return COSTS.get(item.step)"
+    )
+    assert list(pool.imap(main.look_up, map(main.create, range(40)))) == [3] * 40
+
+
+@pytest.mark.parametrize("value", ["[1]", "Box()"])
+def test_classes_that_share_data_do_not_grow_the_manifest(pool, value):
+    main = run_script(
+        f"DATA = {value}\ndef create(_): return type('Kind', (), {{'data': DATA}})()\n"
+        "def compare(item): return item.data is DATA"
+    )
+    assert list(pool.imap(main.compare, map(main.create, range(300)))) == [True] * 300
+    assert sum(not name for _, name in pool._session.open()[1].entries) <= GROWTHS_MAX + 1
+
+
+def test_many_classes_share_their_data_with_each_other(pool):
+    main = run_script(
+        "def create(unit): return type('Kind', (), {'unit': unit})()\n"
+        "def compare(pair): return pair[0].unit is pair[1].unit"
+    )
+    for count in 60, 20:  # the first classes with the second unit are carried
+        units = [main.Box()] * count + [main.Box()] * (60 - count)
+        pairs = itertools.pairwise(map(main.create, units))
+        assert list(pool.imap(main.compare, pairs)) == [at != count for at in range(1, 60)]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "collections.namedtuple('Row', 'x')",
+        "dataclasses.make_dataclass('Row', [('x', typing.Optional[int])])",
+        "attrs.make_class('Row', ['x'], slots=True, on_setattr=attrs.setters.validate)",
+    ],
+)
+def test_classes_that_share_only_code_do_not_grow_the_manifest(pool, kind):
+    pytest.importorskip(kind.partition(".")[0])
+    main = run_script(f"import {kind.partition('.')[0]}\ndef create(x): return {kind}(x)")
+    assert list(pool.imap(attrgetter("x"), map(main.create, range(60)))) == list(range(60))
+    classes = [key for key in pool._session.open()[1].entries if not key[1]]
+    assert len(classes) <= 2 * GROWTHS_MAX  # attrs creates two classes at a time
+
+
+def test_new_class_does_not_check_every_holder_of_its_data(pool, monkeypatch):
+    monkeypatch.setattr(sys, "pickled", 0, raising=False)
+    main = run_script(
+        "import sys\nclass Unit:\n def __getstate__(self): sys.pickled += 1\nUNIT = Unit()\n"
+        "def create(_): return type('Kind', (), {'unit': UNIT})()"
+    )
+    assert pool.map(bool, [*map(main.create, range(100))], chunksize=1) == [True] * 100
+    assert 100 <= sys.pickled < 20 * 100
+
+
+def test_node_unpickles_a_class_table_once_and_sees_the_scripts_changes(pool):
+    main = run_script(
+        "import sys\nclass Size:\n def __init__(self, value): self.value = value\n"
+        " def __setstate__(self, state):\n"
+        "  vars(self).update(state); sys.sizes = getattr(sys, 'sizes', 0) + 1\n"
+        "def read(item): return item.size.value\ndef count(): return vars(sys).pop('sizes', 0)"
+    )
+    kinds = [type(f"Kind{at}", (), {"size": main.Size(1)}) for at in range(20)]
+    items = [kind() for kind in kinds] * 200
+    for value in 1, 2, 1:
+        kinds[-1].size = main.Size(value)
+        assert pool.apply(main.read, [items[-1]]) == value
+        assert pool.map(main.read, items, chunksize=1) == ([1] * 19 + [value]) * 200
+    assert 20 <= pool.apply(main.count) < 100  # at most once for each length of each table
+
+
+@ENCODINGS
+@pytest.mark.parametrize("factory", FACTORIES)
+def test_definitions_share_a_librarys_objects_with_the_globals(pool, factory, padding):
+    main = run_script("import graphlib\nUNITS = [graphlib.TopologicalSorter() for _ in range(60)]")
+    main.FACTORS = {unit: number for number, unit in enumerate(main.UNITS)}
+    add_factory(main, factory, "FACTORS[own]", padding)
+    assert list(pool.imap(call, map(main.create, main.UNITS))) == list(range(60))
+    assert pool.map(call, [*map(main.create, main.UNITS)], chunksize=1) == list(range(60))
+
+
+def test_closure_of_the_mapped_function_shares_its_data_on_a_new_node(pool):
+    main = run_script(
+        "UNIT, WEIGHTS = Box(), np.ones(1 << 17)\nFACTORS = {UNIT: 7}\n"
+        "def create(unit, weights): return lambda at: FACTORS[unit] + weights[at]"
+    )
+    function = main.create(main.UNIT, main.WEIGHTS)
+    assert pool.map(function, range(3)) == [8] * 3
+    os.kill(pool.apply(os.getpid), signal.SIGKILL)
+    assert pool.apply(function, [0]) == 8
+
+
+def test_argument_with_a_callback_is_a_copy_even_if_a_global_has_it(pool):
+    main = run_script(
+        "class Model:\n def __init__(self): self.steps, self.read = [], lambda: len(self.steps)\n"
+        " def fit(self): return self.steps.append(len(MODELS)) or self.read()\n"
+        "MODELS = [Model(), Model()]\ndef fit(model): return model.fit()"
+    )
+    assert [pool.map(main.fit, main.MODELS) for _ in range(2)] == [[1, 1]] * 2
+
+
+def test_function_shares_no_data_with_the_globals_of_other_code(pool):
+    main = run_script(
+        "ROWS = [[], []]\ndef create(row): return lambda: row.append(0) or len(row)\n"
+        "def run(task): return task(), len(ROWS[0])"
+    )
+    assert pool.map(main.run, [*map(main.create, main.ROWS)], chunksize=1) == [(1, 0)] * 2
+
+
+@ENCODINGS
+@pytest.mark.parametrize("factory", FACTORIES)
+@pytest.mark.parametrize("table", ["TABLE", "Tables.latest"])
+def test_definitions_see_what_the_input_has_added(pool, table, factory, padding):
+    main = run_script(
+        "TABLE = {}\nclass Tables: latest = {}\n"
+        "def read(_): return len(TABLE) + len(Tables.latest)\n"
+        "def generate():\n for number in range(60):\n"
+        f"  {table}[key := Box()] = number\n  yield create(key)"
+    )
+    add_factory(main, factory, f"{table}[own]", padding)
+    assert list(pool.imap(call, main.generate())) == list(range(60))
+    assert pool.map(main.read, [0]) == [60]
+
+
+def test_node_restores_a_global_that_items_have_carried(pool):
+    main = run_script(
+        "MODE = 'first'\ndef read(): return MODE\ndef generate():\n global MODE\n"
+        " for MODE in 'first', 'second', 'third': yield lambda: read()\n MODE = 'first'"
+    )
+    assert list(pool.imap(call, main.generate())) == ["first", "second", "third"]
+    assert pool.apply(main.read) == "first"
+
+
+def test_carried_global_does_not_replace_that_of_the_initializer(hosts):
+    main = run_script(
+        "MODE = STEP = 0\ndef set_up():\n global MODE\n MODE = 'own'\n"
+        "def generate():\n global MODE, STEP\n"
+        " for STEP in range(3):\n  MODE = STEP\n  yield lambda: (MODE, STEP)"
+    )
+    with HostsPool(hosts.client, main.set_up, cluster=hosts.names[0], nodes=1, linger=0) as pool:
+        assert list(pool.imap(call, main.generate())) == [("own", step) for step in range(3)]
+
+
+@ENCODINGS
+def test_class_gets_the_new_content_of_a_part_that_the_input_has_changed(pool, padding):
+    main = run_script(
+        "ROWS = [[] for _ in range(60)]\ndef run(task): return task(), len(ROWS)\n"
+        "def generate():\n for number, row in enumerate(ROWS):\n"
+        "  row += [number] * (number > 30)\n  yield create(row)"
+    )
+    add_factory(main, "subclass", "own", padding)
+    expected = [([number] * (number > 30), 60) for number in range(60)]
+    assert list(pool.imap(main.run, main.generate())) == expected
+
+
+@pytest.mark.parametrize(("collect", "checks_max"), [(list, 1), (iter, CHECKS_MAX)])
+def test_classes_check_a_large_holder_few_times(pool, monkeypatch, collect, checks_max):
+    monkeypatch.setattr(sys, "pickled", 0, raising=False)
+    main = run_script(
+        "import sys\nclass Probe:\n def __getstate__(self): sys.pickled += 1\n"
+        "ROWS = [*([number] for number in range(10_000)), Probe()]\n"
+        "def read(item): return item.row[0] + len(ROWS)"
+    )
+    items = [type("Kind", (), {"row": row})() for row in main.ROWS[:200]]
+    assert list(pool.imap(main.read, collect(items))) == list(range(10_001, 10_201))
+    assert 0 < sys.pickled <= 2 * (checks_max + GROWTHS_MAX + 2)  # by name, and then by value
+
+
+def test_hook_may_register_the_data_of_each_of_many_classes(pool):
+    main = run_script(
+        "OWNERS = {}\nclass Base:\n def __init_subclass__(cls):\n"
+        "  if hasattr(cls, 'token'): OWNERS[cls.token] = len(OWNERS)\n"
+        " def __call__(self): return OWNERS[self.token]\n"
+        "def create(_): return type('Kind', (Base,), {'token': Box()})()"
+    )
+    assert list(pool.imap(call, map(main.create, range(60)))) == list(range(60))
+
+
+def generate_tasks(seed, expected):
+    """Yield definitions over a graph that changes between them, and note their results."""
+    main, generator = create_script(), random.Random(seed)
+    objects = create_graph(main, generator)
+    lists = [one for one in objects if type(one) is list] or [[0]]
+    names = [f"G{number}" for number in generator.sample(range(6), generator.randint(1, 3))]
+    factory = generator.choice([*FACTORIES])
+    add_factory(main, factory, f"describe(own, {', '.join(names)})", 10_000)
+    for step in range(40):
+        choice = generator.randrange(20)
+        if choice == 0:
+            generator.choice(lists).append(step)
+        elif choice == 1:
+            vars(main)[generator.choice(names)] = generator.choice(objects)
+        elif choice == 2:
+            objects.append([generator.choice(objects)])
+        task = main.create(generator.choice(objects))
+        expected.append(task())
+        yield task
+
+
+def test_generated_definitions_give_the_results_that_they_gave_in_the_script(pool):
+    for seed in range(15):
+        expected = []
+        assert list(pool.imap(call, generate_tasks(seed, expected))) == expected, seed
