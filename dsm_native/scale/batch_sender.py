@@ -57,7 +57,7 @@ class Session:
         self.initializer: tuple[bytes, Stored] | None = None
         if initializer is not None:
             snapshot = Snapshot(self._script)
-            parts = snapshot.split((initializer, initargs), self.needs)
+            parts = snapshot.split_initializer((initializer, initargs), self.needs)
             manifest, needs = snapshot.encode_manifest()
             self.initializer = manifest, self._script.store.store(parts, self.needs)
             self.needs = Needs(self.engine, self.needs, needs)
@@ -110,7 +110,7 @@ class BatchSender:
         self.form = Form(self._key.key, name_function(function), layout, chunksize)
         snapshot = self._snapshot = Snapshot(self._script, is_lazy)
         needs = self._needs = Needs(self._engine, session.needs)
-        parts = snapshot.split(add_script_classes(self._engine, function), needs)
+        parts = snapshot.split_function(add_script_classes(self._engine, function), needs)
         store, is_fresh = self._script.store, has_state(function)
         if layout != CALL or sum(map(len, parts)) < PARCEL_BYTES_MIN:
             stored = store.store(parts, needs)
@@ -122,9 +122,9 @@ class BatchSender:
 
         def encode_classes(classes: list[Any]) -> bytes | None:
             needs = Needs(session.engine)
-            data, *buffers = snapshot.split_table(classes, needs)
-            is_plain = not (buffers or needs.parcels or needs.handles)
-            return data if is_plain and len(data) < PARCEL_BYTES_MIN else None
+            parts = snapshot.split_table(classes, needs)
+            is_plain = len(parts) == 1 and not (needs.parcels or needs.handles)
+            return parts[0] if is_plain and len(parts[0]) < PARCEL_BYTES_MIN else None
 
         self.pickler = ItemPickler(encode_classes, _check_for)  # its table only grows
         self._has_packed = False

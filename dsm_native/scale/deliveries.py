@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple
 
 from dsm_native._native.tasks.part_tables import PLACES, PartPlacer, PartTable
@@ -119,6 +119,8 @@ class Entry:
 class Draft:
     """Prepares a delivery for the `due` keys among the `values` of a submission.
 
+    The `unlimited` keys may retain any number of outdated deliveries. Their map does so too.
+
     Attributes:
         parents: The deliveries to load first, in addition to those to which the pickle refers.
     """
@@ -129,9 +131,10 @@ class Draft:
         values: dict[Key, Any],
         due: dict[Key, Content],
         revalidate: Callable[[Key], Content | None],
+        unlimited: Container[Key],
     ) -> None:
         self._entries, self._values, self._revalidate = entries, values, revalidate
-        self._due, self.parents = due, set[Delivery]()
+        self._due, self._unlimited, self.parents = due, unlimited, set[Delivery]()
         self._checked = set(values)
         self._classes: dict[int, tuple[int, Delivery]] = {}  # the place of each, by id
 
@@ -183,7 +186,9 @@ class Draft:
     def _retains_too_much(self, key: Key) -> bool:
         holder = self._entries[key]
         is_static = holder.is_first and type(key[0]) is int  # a loop may define new classes
-        if is_static or not holder.delivery or len(holder.delivery.sources) < 2:
+        if is_static or key in self._unlimited:
+            return False
+        if not holder.delivery or len(holder.delivery.sources) < 2:
             return False
         current = {entry.delivery for entry in self._entries.values()}
         sizes = [one.size for one in holder.delivery.sources.values() if one not in current]

@@ -65,6 +65,13 @@ class Manifest(NamedTuple):
     modules: dict[int, Globals]
 
 
+class Carrier(NamedTuple):
+    """A function or an item, with its own values of some keys (carried_globals.py)."""
+
+    values: list[tuple[Key, Any]]
+    part: Any
+
+
 # ---- in the submitter and on a node --------------------------------------------------------------
 
 _classes = weakref.WeakValueDictionary[bytes, type]()
@@ -145,7 +152,6 @@ class PoolState(Namespaces):
         self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
         self._manifest, self._pickled_manifest = Manifest([], {}, {}), b""
         self._sources: dict[int, _Loaded] = {}  # to which the manifest's pickles have referred
-        self._displaced: dict[Key, Any] = {}  # by the values that the last pickles have carried
         self._definitions: list[Any] = []  # of the manifest, which `__main__` must have
         self._owned: set[Key] = set()
         self._owned_classes: set[type] = set()
@@ -179,8 +185,6 @@ class PoolState(Namespaces):
         """Give the globals and classes the versions of a manifest."""
         for attributes in self.own_classes.values():  # other pools may use the same classes
             attributes.restore()
-        while self._displaced:
-            self._bind(*self._displaced.popitem())
         if pickled_manifest != self._pickled_manifest:
             self._pickled_manifest, self._definitions, self._sources = b"", [], {}
             self._manifest = manifest = pickle.loads(pickled_manifest)
@@ -240,13 +244,22 @@ class PoolState(Namespaces):
             self._sources[number] = self._load(number)
         return self._find_part(place)
 
-    def _displace(self, key: Key, value: Any) -> None:
-        """Bind a value until the next `apply`."""
-        owner, name = key
-        if key not in self._owned:
-            present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
-            self._displaced.setdefault(key, present.get(name))
-            self._bind(key, value)
+    def unwrap(self, value: Any, displaced: dict[Key, Any]) -> Any:
+        """Bind the values of a `Carrier`, and return its part. `displaced` gets the former ones."""
+        if type(value) is not Carrier:
+            return value
+        for key, carried in value.values:
+            if key not in self._owned:
+                owner, name = key
+                present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
+                displaced.setdefault(key, present.get(name))
+                self._bind(key, carried)
+        return value.part
+
+    def restore(self, displaced: dict[Key, Any]) -> None:
+        """Undo `unwrap`."""
+        while displaced:
+            self._bind(*displaced.popitem())
 
     def _bind(self, key: Key, value: Any) -> None:
         owner, name = key
@@ -338,15 +351,8 @@ def _find_loading() -> PoolState:
 
 
 def load_referring(data: bytes, *buffers: Any) -> Any:
-    """Unpickle a value that refers to the places of parts (carried_data.py)."""
+    """Unpickle a value that refers to the places of parts (class_parts.py)."""
     return load_resolving(data, buffers, _find_loading()._find_shared_part)
-
-
-def bind_carried(key: Key, value: Any) -> None:
-    """Bind a value that an item carries. A retained class table does so for each run."""
-    bind = partial(_find_loading()._displace, key, value)
-    bind()
-    namespaces.restore_before_calls(bind)
 
 
 def find_received(key: Key) -> Any:

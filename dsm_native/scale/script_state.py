@@ -9,25 +9,27 @@ therefore holds none of them, and only refers to the script's classes and top-le
 - The manifest of a submission names the version and the delivery of each key that it uses. Any
   batch can therefore run on a host that has just joined.
 - An input may create classes or namespaces without end, as `itertuples` and `exec` do. Once a
-  manifest has grown GROWTHS_MAX times, the items carry new ones themselves, as they always do
-  with local functions (carried_data.py).
+  manifest has grown GROWTHS_MAX times, the items carry new ones themselves (class_parts.py).
+- A pickle with local functions or classes may carry some of their globals (carried_globals.py).
 - A class that an input defines may have a hook that changes globals (class_hooks.py). Those are
   checked again when an item first uses the class.
 """
 
 from __future__ import annotations
 
+import itertools
 import pickle
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from functools import cache, partial
 from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from dsm_native._native.tasks.part_tables import PLACES, PartFinder, PartPlacer, PartTable
-from dsm_native.scale.carried_data import CarriedData, wrap_references
+from dsm_native._native.tasks.part_tables import PartFinder, PartTable
+from dsm_native.scale.carried_globals import CarriedGlobals
 from dsm_native.scale.class_hooks import list_hook_owners
+from dsm_native.scale.class_parts import ClassParts, split_referring
 from dsm_native.scale.deliveries import (
     Content,
     Delivery,
@@ -65,28 +67,31 @@ from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import is_pickled_by_value
 from dsm_native.shipping.sharing import has_identity
 
-GROWTHS_MAX = 16
+GROWTHS_MAX, ATTEMPTS_MAX = 16, 20
+CLASSES_MAX = 150  # that a table delivers instead of carrying them; each costs more than the last
 _CACHED = type(cache(int))
-_LAST_PLACES = (PLACES - 1) * PLACES  # those of no delivery
 
 
 class _Scan:
     """Describes one pickle.
 
     Attributes:
+        inline: The keys whose values it must hold, instead of their names.
         uses: The globals and the classes to which it refers.
-        definitions: The classes and the functions that it carries.
-        new: Those of the classes that no earlier pickle has carried, with their reducer.
-        added: The local classes that it has added to the manifest.
-        is_outdated: Whether it carries a class that one of its globals has added.
+        named: The top-level functions and the sentinels among those.
+        functions: The local functions that it carries.
+        classes: The classes that it carries, with the reducer that pickles them by value.
     """
 
-    def __init__(self) -> None:
-        self.uses = Uses([], {})
-        self.definitions: list[Any] = []
-        self.new: dict[type, Callable[[Any], Any]] = {}
-        self.added: list[type] = []
-        self.is_outdated = False
+    def __init__(self, inline: Container[Key]) -> None:
+        self.inline, self.uses = inline, Uses([], {})
+        self.named: list[Any] = []
+        self.functions: list[Any] = []
+        self.classes: dict[type, Callable[[Any], Any]] = {}
+
+    def list_classes(self) -> list[type]:
+        """Return the classes that it carries or refers to."""
+        return [*self.classes, *self.uses.classes]
 
 
 class Snapshot:
@@ -98,101 +103,144 @@ class Snapshot:
 
     Attributes:
         encode_manifest: Returns the pickled `Manifest` for all parts so far, and its `Needs`. Any
-            thread may call it. Only one may call `split`.
+            thread may call it. Only one may call the other methods.
     """
 
     def __init__(self, state: ScriptState, is_lazy: bool = False) -> None:
         self._state, self._is_lazy, self._inspector = state, is_lazy, Inspector(state)
-        self._placed: Placed = {}
+        self._placed, self._namespaces = self._inspector.placed, self._inspector.namespaces
         self._classes = self._inspector.classes  # results refer to them
-        self._namespaces = self._inspector.namespaces
         self._carried = WeakKeyDictionary[type, bool]()  # by the items; whether each has hooks
-        self._data = CarriedData(state, self._inspector, self._placed, is_lazy)
+        self._parts = ClassParts(state, self._inspector, is_lazy)
+        self._globals = CarriedGlobals(state, self._inspector, is_lazy)
         self._growths = self._table_length = 0
-        self._streak = 0  # of the latest pickles of `split` that have carried anything
+        # Items tend to repeat. These two describe the latest ones, to spare a second pickle.
+        self._latest: tuple[list[type], PartFinder] | None = None  # their classes and those parts
+        self._had_functions = False
         self.encode_manifest = cache(partial(_encode_manifest, state.engine, {}, [], {}))
 
+    def split_function(self, function: Any, needs: Needs) -> Parts:
+        """Pickle the function, before any item."""
+        parts = self.split(function, needs)
+        self._globals.reserved, self._had_functions = set(self._placed), False
+        return parts
+
+    def split_initializer(self, call: Any, needs: Needs) -> Parts:
+        """Pickle the initializer with its arguments. Its closures share as a class does."""
+        parts, scan = self._pickle(call, needs)
+        own, size = self._find_parts(scan.functions)
+        self._parts.take_places(own.table, size)
+        return self._pickle(call, needs, own.table)[0] if self._parts.sources else parts
+
     def split(self, value: Any, needs: Needs) -> Parts:
-        """Pickle a function or arguments, and deliver the globals that they use."""
-        self._inspector.checked.clear()
-        data = self._data
-        while True:
-            count, whole = len(data.changed), data.add_changed(value)
-            # Listing all parts slows a pickle, but it usually spares `_find_places`.
-            finder = PartFinder(has_identity) if self._streak > 1 else None
-            parts = self._pickle(whole, needs, scan := _Scan(), finder and finder.start)
-            self._streak = self._streak + 1 if count or scan.definitions else 0
-            if scan.is_outdated:
-                continue
-            if scan.definitions or scan.added:
-                data.find_changes(scan.uses)
-            if self._streak and (own := self._find_places(value, scan, finder, parts)):
-                parts = self._pickle_with(own.table, whole, needs)
-            if len(data.changed) == count:
-                return parts
+        """Pickle an item or arguments, and deliver the globals that they use."""
+        return self._attempt(self._split, value, needs)
 
     def split_table(self, classes: list[Any], needs: Needs) -> Parts:
-        """Pickle a class table, which may only grow. Only its new classes are checked."""
-        self._inspector.checked.clear()
-        data = self._data
+        """Pickle a class table, which may only grow. Only its new classes are checked.
+
+        Returns an empty list if the items have to carry their classes from now on.
+        """
+        return self._attempt(self._split_table, classes, needs)
+
+    def _attempt(self, split: Callable[[Any, Needs], Parts], value: Any, needs: Needs) -> Parts:
+        """Repeat if another thread resizes a container, as a loop over the results may."""
+        attempts = itertools.count(1)
         while True:
-            count = len(data.changed)
-            latest = self._find_parts(classes[self._table_length :], scan := _Scan())
-            if scan.definitions or scan.added:
-                data.find_changes(scan.uses)
-            table = data.take_table_places(latest)
-            if len(data.changed) == count:
-                self._table_length = len(classes)
-                return self._pickle_with(table, data.add_changed(classes), needs)
+            self._inspector.checked.clear()
+            try:
+                return split(value, needs)
+            except RuntimeError as error:
+                if next(attempts) == ATTEMPTS_MAX or "during iteration" not in str(error):
+                    raise
 
-    def _find_places(
-        self, value: Any, scan: _Scan, finder: PartFinder | None, parts: Parts
-    ) -> PartFinder | None:
-        """Return the parts that a pickle carries with its definitions, if any has a place."""
-        has_class = any(isinstance(one, type) for one in scan.definitions)
-        keys = self._placed if has_class else self._inspector.list_reachable(scan.uses)
-        if not keys or (finder and not self._data.list_holders(finder.table, keys)):
-            return None
-        own = self._find_parts(scan.definitions, _Scan())
-        if not has_class and self._data.list_holders(own.table, keys):
-            arguments = _find_arguments(self._state.engine, value)
-            if self._data.list_holders(arguments.table, keys):
-                return None
-        return own if self._data.take_places(own.table, keys, sum(map(len, parts))) else None
+    def _split(self, value: Any, needs: Needs) -> Parts:
+        """Let carried classes refer to the manifest if they can. Otherwise carry the globals."""
+        latest, self._latest = self._latest, None
+        finder = PartFinder(has_identity) if self._had_functions and not latest else None
+        parts, scan = self._pickle(value, needs, latest[1].table if latest else finder)
+        has_local = scan.functions or any(map(_is_local_class, scan.list_classes()))
+        is_outdated = has_local and self._globals.can_update(scan.uses)
+        if latest and (is_outdated or not scan.classes):
+            return self._split(value, needs)  # without the references
+        if latest and latest[0] == [*scan.classes]:
+            self._latest = latest
+            return parts
+        self._had_functions = bool(is_outdated or (scan.functions and not scan.classes))
+        if self._had_functions:
+            return self._add_globals(value, needs, (parts, scan), finder)
+        if not scan.classes:
+            return parts
+        own, size = self._find_parts([*scan.classes])
+        if not self._parts.take_places(own.table, size):
+            return self._add_globals(value, needs, self._pickle(value, needs), None)
+        self._latest = [*scan.classes], own
+        return self._pickle(value, needs, own.table)[0] if self._parts.sources else parts
 
-    def _find_parts(self, definitions: list[Any], scan: _Scan) -> PartFinder:
-        """List the parts that a pickle carries with some definitions."""
-        finder, whole = PartFinder(has_identity), self._data.add_changed(definitions)
-        self._pickle(whole, Needs(self._state.engine), scan, finder.start)
-        return finder
+    def _split_table(self, classes: list[Any], needs: Needs) -> Parts:
+        finder, latest = PartFinder(has_identity), classes[self._table_length :]
+        parts, scan = self._pickle(latest, Needs(self._state.engine), finder)
+        # Small items carry nothing, so the manifest gets the input's changes.
+        if any(map(_is_local_class, scan.list_classes())) and self._globals.can_update(scan.uses):
+            self._add(scan.uses, is_update=True)
+        table = self._parts.extend_table(finder)
+        if not self._parts.take_places(table, sum(map(len, parts))):
+            if len(self._classes) >= CLASSES_MAX:
+                return []
+            self._add(Uses([], scan.classes))
+        self._table_length = len(classes)
+        return self._pickle(classes, needs, table)[0]
 
-    def _pickle_with(self, table: PartTable, value: Any, needs: Needs) -> Parts:
-        """Pickle with references to the parts that have a place."""
-        if not self._data.sources:
-            return self._pickle(value, needs, _Scan())
-        placer = PartPlacer(table, {}, _LAST_PLACES)
-        try:
-            return wrap_references(self._pickle(value, needs, _Scan(), placer.start))
-        finally:
-            placer.start()  # removes the places that it has given
+    def _find_parts(self, definitions: list[Any]) -> tuple[PartFinder, int]:
+        """Return the parts of some definitions, and the size of their pickle."""
+        finder = PartFinder(has_identity)
+        parts, _ = self._pickle(definitions, Needs(self._state.engine), finder)
+        return finder, sum(map(len, parts))
 
-    def _pickle(self, value: Any, needs: Needs, scan: _Scan, references: Any = None) -> Parts:
-        """Pickle a value, and add all that it refers to to the manifest."""
-        parts = needs.split(
-            value,
-            PARCEL_BYTES_MIN,
-            extension=partial(self._reduce_part, scan),
-            creation=self._guard_hooks,
-            references=references,
-        )
-        added = [kind for kind in scan.uses.classes if kind not in self._classes]
-        if added or scan.new or scan.uses.names:
-            self._carried.update({k: _has_script_hooks(k, v) for k, v in scan.new.items()})
-            with self._state.lock:
-                self._add(scan.uses, any(self._carried[kind] for kind in scan.new))
-            scan.added = [*filter(_is_local, added)]
-            scan.is_outdated = not self._classes.isdisjoint(scan.definitions)
+    def _add_globals(
+        self, value: Any, needs: Needs, plain: tuple[Parts, _Scan], finder: PartFinder | None
+    ) -> Parts:
+        """Pickle a value again with its own globals, until it has all that it needs."""
+        (parts, scan), carried = plain, dict[Key, None]()
+        while keys := self._inspector.list_reachable(scan.uses):
+            wanted = changed = self._globals.find_changed(scan.uses)
+            if finder:
+                wanted = changed | self._globals.find_sharing(finder, scan.named, keys)
+                if wanted.issubset(carried):
+                    break
+            if not self._globals.can_replace(wanted, changed):
+                return plain[0]
+            carried |= dict.fromkeys(sorted(wanted, key=repr))  # so that equal pickles stay equal
+            whole = self._globals.attach(carried, value) if carried else value
+            parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
+
+    def _pickle(
+        self,
+        value: Any,
+        needs: Needs,
+        parts_to: PartFinder | PartTable | None = None,
+        inline: Container[Key] = (),
+    ) -> tuple[Parts, _Scan]:
+        """Pickle a value, and deliver what it uses. List its parts, or refer to a table's."""
+        scan = _Scan(inline)
+
+        def split(references: Any) -> Parts:
+            extension = partial(self._reduce_part, scan)
+            options = {"extension": extension, "creation": self._guard_hooks}
+            return needs.split(value, PARCEL_BYTES_MIN, references=references, **options)
+
+        if isinstance(parts_to, PartTable):
+            parts = split_referring(split, parts_to) if self._parts.sources else split(None)
+        else:
+            parts = split(parts_to and parts_to.start)
+        new = {kind: one for kind, one in scan.classes.items() if kind not in self._carried}
+        if new or scan.uses.names or not self._classes.issuperset(scan.uses.classes):
+            self._carried.update({kind: _has_script_hooks(kind, one) for kind, one in new.items()})
+            self._add(scan.uses, has_new_hooks=any(self._carried[kind] for kind in new))
+            if not self._classes.isdisjoint(scan.classes):  # a global has brought one of them
+                return self._pickle(value, needs, parts_to, inline)
+        return parts, scan
 
     # ---- pickler extensions ----------------------------------------------------------------------
 
@@ -201,13 +249,9 @@ class Snapshot:
         place = None
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
             if type(value) is FunctionType:
-                scan.definitions.append(value)
                 return by_value(value)  # with private globals
-            if value not in self._carried:
-                if not is_definition(by_value(value)):
-                    return None
-                scan.new[value] = by_value
-            scan.definitions.append(value)
+            if value in self._carried or is_definition(by_value(value)):
+                scan.classes[value] = by_value
             return None
         if type(value) in (FunctionType, _CACHED):
             place = _find_definition(value)
@@ -215,20 +259,20 @@ class Snapshot:
                 place = None
         elif type(value) is object:
             place = next((one for one in self._list_globals() if one[0][one[1]] is value), None)
-        if place is not None:
+        if place is not None and key_of(*place) not in scan.inline:
             scan.uses.names.append(place)
+            scan.named.append(value)
             return find_received, (key_of(*place),)
         reduction = self._inspector.reduce(scan.uses, value, by_value)
-        if reduction and type(value) is FunctionType:
-            scan.definitions.append(value)
+        if reduction and type(value) is FunctionType and _is_local(value, value.__globals__):
+            scan.functions.append(value)
         return reduction
 
     def _is_temporary(self, value: Any) -> bool:
         """Return whether the value is a class or function that neither a module nor a node has."""
         if isinstance(value, type):
-            return _is_local(value) and not (
-                value in self._classes or key_of_class(value) in self._state.entries
-            )
+            is_known = value in self._classes or key_of_class(value) in self._state.entries
+            return not is_known and _get_module(value).get(value.__name__) is not value
         return (
             type(value) is FunctionType
             and value.__globals__.get("__name__") not in sys.modules
@@ -242,23 +286,29 @@ class Snapshot:
 
     # ---- the manifest ----------------------------------------------------------------------------
 
-    def _add(self, uses: Uses, has_new_hooks: bool) -> None:
-        entries = self._state.entries
-        found = self._inspector.update_entries(uses, self._placed, self._classes)
-        known = found.classes | self._classes
-        has_new_hooks |= any(known.intersection(list_hook_owners(one)) for one in found.classes)
-        if self._is_lazy and self._placed and has_new_hooks:
+    def _add(self, uses: Uses, has_new_hooks: bool = False, is_update: bool = False) -> None:
+        """Add all that a pickle refers to. An update also replaces the values that have changed."""
+        with self._state.lock:
+            found = self._inspector.update_entries(uses, self._placed, self._classes)
+            known = found.classes | self._classes if found.classes else found.classes
+            has_new_hooks |= any(known.intersection(list_hook_owners(one)) for one in found.classes)
             # The input may have defined a class just now, and its hook has then changed globals.
-            found = self._inspector.update_entries(uses, (), ())
-        if all(self._placed.get(key, (0,))[0] == entries[key].version for key in found.values):
-            return
+            if is_update or (self._is_lazy and self._placed and has_new_hooks):
+                found = self._inspector.update_entries(uses, (), ())
+                self._globals.forget(found.values)
+            entries, placed = self._state.entries, self._placed
+            if any(placed.get(key, (0,))[0] != entries[key].version for key in found.values):
+                self._place(found)
+
+    def _place(self, found: Found) -> None:
+        entries = self._state.entries
         for group in group_keys({key: entries[key] for key in found.due}, found.list_used):
             self._deliver({key: found.due.pop(key) for key in group}, found)
         for key in found.values:
             entry = entries[key]
             assert entry.delivery is not None
             if self._placed.get(key, (entry.version,))[0] != entry.version:
-                self._data.replaced.add(key)
+                self._parts.replaced.add(key)
             self._placed[key] = entry.version, entry.delivery, entry.index
         self._classes |= found.classes
         self._forget_namesakes(found.classes)
@@ -290,7 +340,8 @@ class Snapshot:
 
     def _deliver(self, due: dict[Key, Content], found: Found) -> None:
         entries, values = self._state.entries, found.values
-        draft = Draft(entries, values, due, self._inspector.revalidate)
+        unlimited = self._placed if self._parts.replaced else ()
+        draft = Draft(entries, values, due, self._inspector.revalidate, unlimited)
         while outdated := draft.choose_holders():
             for key in outdated:
                 due[key], _ = self._inspector.measure(key, values[key])
@@ -324,7 +375,7 @@ class Snapshot:
 
     def _publish(self) -> None:
         modules = {origin: _describe_module(one) for origin, one in self._namespaces.items()}
-        placed, sources = self._placed.copy(), [*self._data.sources]
+        placed, sources = self._placed.copy(), [*self._parts.sources]
         encode = partial(_encode_manifest, self._state.engine, placed, sources, modules)
         self.encode_manifest, self._growths = cache(encode), self._growths + 1
 
@@ -344,25 +395,26 @@ def _encode_manifest(
     return pickle.dumps(manifest, 5), Needs(engine, *(one.needs for one in deliveries.values()))
 
 
-def _find_arguments(engine: Engine, value: Any) -> PartFinder:
-    """List the parts of a value, except those within its functions and classes."""
-
-    def omit(part: Any, by_value: Any) -> Any:
-        is_omitted = isinstance(part, type | FunctionType) and is_definition(by_value(part))
-        return (type, (None,)) if is_omitted else None
-
-    finder = PartFinder(has_identity)
-    Needs(engine).split(value, PARCEL_BYTES_MIN, extension=omit, references=finder.start)
-    return finder
-
-
 def _has_script_hooks(kind: type, by_value: Any) -> bool:
     """Return whether code of the script's classes may run when this one is created."""
     return any(is_definition(by_value(owner)) for owner in list_hook_owners(kind))
 
 
-def _is_local(kind: type) -> bool:
-    return getattr(sys.modules.get(kind.__module__), "__dict__", {}).get(kind.__name__) is not kind
+def _get_module(kind: type) -> Mapping[str, Any]:
+    return getattr(sys.modules.get(kind.__module__), "__dict__", {})
+
+
+def _is_local_class(kind: type) -> bool:
+    return _is_local(kind, _get_module(kind))
+
+
+def _is_local(definition: Any, namespace: Mapping[str, Any]) -> bool:
+    """Return whether a class or a function cannot be found by its name, as `pickle` requires."""
+    first, *others = definition.__qualname__.split(".")
+    found = namespace.get(first)
+    for name in others:
+        found = getattr(found, name, None)
+    return found is not definition
 
 
 def _describe_module(namespace: Mapping[str, Any]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
-from dsm_native.scale.deliveries import Content, Entry, list_ancestry, list_reachable
+from dsm_native.scale.deliveries import Content, Entry, Placed, list_ancestry, list_reachable
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.node_state import CLASS, Key, find_class, name_class
@@ -85,6 +85,7 @@ class Inspector:
     """Compares the script's values with their entries, for one call or map.
 
     Attributes:
+        placed: The keys of its manifest.
         classes: Those of its manifest.
         namespaces: The globals of the functions so far, by origin.
         checked: The keys whose entries are known to be current, with the `Uses` of their values.
@@ -93,6 +94,7 @@ class Inspector:
 
     def __init__(self, state: ScriptState) -> None:
         self._state = state
+        self.placed: Placed = {}
         self.classes: set[type] = set()
         self.namespaces: dict[int, dict[str, Any]] = {}
         self.checked: dict[Key, Uses] = {}
@@ -120,7 +122,7 @@ class Inspector:
         while waiting:
             for key, value in self._list_values(waiting.pop(), found.classes, listed):
                 if key not in found.values and key not in omitted:
-                    content, used = self.measure(key, value)
+                    content, used = self._measure_again(key, value)
                     if key not in entries or not self._matches(key, value, content):
                         entries[key] = Entry(value, content, is_first=key not in entries)
                     self.checked[key] = used
@@ -135,25 +137,36 @@ class Inspector:
         """Return the keys that a pickle refers to, directly or indirectly."""
         return list_reachable(uses.list_keys(), lambda key: self._used.get(key, []))
 
-    def list_changed(self, uses: Uses, omitted: Container[Key]) -> list[Key]:
-        """Return the keys that a pickle refers to and whose entries are outdated."""
-        changed, waiting, seen, classes = [], [uses], set[Key](), set[type]()
+    def find_changed(self, uses: Uses, omitted: Container[Key]) -> set[Key]:
+        """Return the keys that a pickle refers to, and whose value in the manifest is outdated."""
+        changed, waiting, seen, classes = set(), [uses], set[Key](), set[type]()
         while waiting:
             for key, value in self._list_values(waiting.pop(), classes, ()):
                 if key not in seen and key not in omitted:
                     seen.add(key)
                     if (used := self.checked.get(key)) is None:
                         content, used = self._measure_again(key, value)
-                        if key in self._state.entries and self._matches(key, value, content):
+                        if self._get_entry(key) and self._matches(key, value, content):
                             self.checked[key] = used
-                        else:
-                            changed.append(key)
+                        elif key in self.placed:
+                            changed.add(key)
                     waiting.append(used)
         return changed
 
+    def find_holders(self, table: PartTable, keys: Iterable[Key]) -> dict[Key, Entry]:
+        """Return those keys of the manifest that had a part at one of a table's addresses."""
+        entries = self._state.entries
+        found = [key for key in keys if key in entries and entries[key].table.compare(table)[0]]
+        return {key: entry for key in found if (entry := self._get_entry(key))}
+
+    def _get_entry(self, key: Key) -> Entry | None:
+        """Return the entry of a key in the manifest, unless another call has replaced it."""
+        entry, place = self._state.entries.get(key), self.placed.get(key)
+        return entry if entry and place and entry.delivery is place[1] else None
+
     def _measure_again(self, key: Key, value: Any) -> tuple[Content, Uses]:
         """Like `measure`, but only once for a function that holds nothing but constants."""
-        if type(value) is not FunctionType or is_mutable(value):
+        if type(value) is not FunctionType or vars(value) or is_mutable(value):
             return self.measure(key, value)
         if set(value.__code__.co_freevars) - {"__class__"}:  # the script may assign those
             return self.measure(key, value)

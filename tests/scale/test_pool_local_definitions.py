@@ -13,8 +13,8 @@ import pytest
 from dask_hosts import shared_host
 from test_pool_parts import create_graph, create_script
 
-from dsm_native.scale import HostsPool
-from dsm_native.scale.carried_data import CHECKS_MAX
+from dsm_native.scale import HostsPool, script_state
+from dsm_native.scale.class_parts import CHECKS_MAX
 from dsm_native.scale.script_state import GROWTHS_MAX
 
 ENCODINGS = pytest.mark.parametrize("padding", [0, 10_000], ids=["class table", "general pickler"])
@@ -165,6 +165,37 @@ def test_argument_with_a_callback_is_a_copy_even_if_a_global_has_it(pool):
     assert [pool.map(main.fit, main.MODELS) for _ in range(2)] == [[1, 1]] * 2
 
 
+def test_change_to_a_closures_part_of_a_global_reaches_no_other_pickle(pool):
+    main = run_script(
+        "DEFAULTS = {'rate': 1, 'depth': 3}\ndef read(): return DEFAULTS\n"
+        "def create(options, name): return lambda *_: options.update({name: 9}) or read()"
+    )
+    tasks = [main.create(main.DEFAULTS, name) for name in ("rate", "depth")]
+    expected = [{"rate": 9, "depth": 3}, {"rate": 1, "depth": 9}]
+    assert pool.map(call, tasks * 2, chunksize=1) == expected * 2
+    assert [pool.map(task, [0])[0] for task in tasks] == expected
+    assert pool.apply(main.read) == main.DEFAULTS
+
+
+def test_closure_of_the_initializer_shares_its_data_with_the_globals(hosts):
+    main = run_script(
+        "ROW = []\nROWS = [ROW]\ndef read(): return ROW, ROWS\n"
+        "def create(row): return lambda: row.append(len(ROWS))"
+    )
+    set_up = main.create(main.ROW)
+    with HostsPool(hosts.client, set_up, cluster=hosts.names[0], nodes=1, linger=0) as pool:
+        assert pool.apply(main.read) == ([1], [[1]])
+
+
+def test_shared_annotation_does_not_reset_a_cache(pool):
+    main = run_script(
+        "STATE = [typing.Optional[int]]\ndef create():\n"
+        " def count(_: typing.Optional[int] = None): return STATE.append(0) or len(STATE)\n"
+        " return count"
+    )
+    assert pool.map(call, [main.create() for _ in range(3)], chunksize=1) == [2, 3, 4]
+
+
 def test_function_shares_no_data_with_the_globals_of_other_code(pool):
     main = run_script(
         "ROWS = [[], []]\ndef create(row): return lambda: row.append(0) or len(row)\n"
@@ -180,12 +211,12 @@ def test_definitions_see_what_the_input_has_added(pool, table, factory, padding)
     main = run_script(
         "TABLE = {}\nclass Tables: latest = {}\n"
         "def read(_): return len(TABLE) + len(Tables.latest)\n"
-        "def generate():\n for number in range(60):\n"
+        "def generate():\n for number in range(45):\n"
         f"  {table}[key := Box()] = number\n  yield create(key)"
     )
     add_factory(main, factory, f"{table}[own]", padding)
-    assert list(pool.imap(call, main.generate())) == list(range(60))
-    assert pool.map(main.read, [0]) == [60]
+    assert list(pool.imap(call, main.generate())) == list(range(45))
+    assert pool.map(main.read, [0]) == [45]
 
 
 def test_node_restores_a_global_that_items_have_carried(pool):
@@ -195,6 +226,53 @@ def test_node_restores_a_global_that_items_have_carried(pool):
     )
     assert list(pool.imap(call, main.generate())) == ["first", "second", "third"]
     assert pool.apply(main.read) == "first"
+
+
+def test_mapped_function_keeps_its_globals_and_the_map_warns(pool, caplog):
+    main = run_script(
+        "PENDING = {0: 'a', 1: 'b'}\ndef run(item): return PENDING[item[0]]\n"
+        "def generate():\n for key in 0, 1: yield key, PENDING.pop(key), lambda: PENDING"
+    )
+    assert list(pool.imap(main.run, main.generate())) == ["a", "b"]
+    assert "'PENDING' has changed since the start of a map" in caplog.text
+
+
+def test_function_that_the_standard_pool_can_send_sees_no_change_by_the_input(pool):
+    main = run_script(
+        "STEP = 0\nclass Steps:\n @staticmethod\n def read(): return STEP\n"
+        "def generate():\n global STEP\n for STEP in range(3): yield Steps.read"
+    )
+    assert list(pool.imap(call, main.generate())) == [0, 0, 0]
+
+
+def test_only_items_that_use_a_changed_global_carry_it(pool):
+    main = run_script(
+        "LOG = []\ndef generate():\n for step in range(100):\n"
+        "  LOG.append(str(step) * 5000)\n  yield (lambda: len(LOG)) if step < 3 else lambda: 0"
+    )
+    assert list(pool.imap(call, main.generate())) == [1, 2, 3] + [0] * 97
+    assert pool.report().bytes_sent < 1 << 21
+
+
+def test_item_is_pickled_again_if_a_container_is_resized_meanwhile(pool):
+    main = run_script(
+        "class Resizing:\n def __getstate__(self):\n"
+        "  if len(RESULTS) < 5: RESULTS[len(RESULTS)] = None\n"
+        "RESULTS = {}\ndef generate():\n RESULTS.update(a=Resizing(), b=None)\n"
+        " yield lambda: len(RESULTS)"
+    )
+    assert list(pool.imap(call, main.generate())) == [5]
+
+
+def test_classes_with_their_own_keys_do_not_grow_the_manifest_without_end(pool, monkeypatch):
+    monkeypatch.setattr(script_state, "CLASSES_MAX", 40)
+    main = run_script(
+        "TABLE = {}\ndef generate():\n for number in range(60):\n"
+        "  TABLE[key := Box()] = number\n  yield create(key)"
+    )
+    add_factory(main, "subclass", "TABLE[own]")
+    assert list(pool.imap(call, main.generate())) == list(range(60))
+    assert sum(not name for _, name in pool._session.open()[1].entries) == 40
 
 
 def test_carried_global_does_not_replace_that_of_the_initializer(hosts):

@@ -1,0 +1,80 @@
+"""Chooses the globals that a pickle with local definitions carries to a `HostsPool`'s nodes.
+
+The standard pool cannot send a local function or class. Here it means a copy of the definition and
+of all that it uses, from the time of its pickle. The node's globals serve for that, except those
+
+- that the input has changed since the manifest got them, or
+- that have a part in common with a pickle of functions, such as a row in a closure. A reference
+  would let one call's changes reach the next, and a separate copy would not be the same object.
+
+The pickle carries those globals and class attributes, and a node binds them only for the calls that
+use it. The mapped function must keep its own, so an item carries none if the function uses one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from types import GenericAlias, UnionType
+from typing import Any
+
+from dsm_native._base.log import warn
+from dsm_native._native.tasks.part_tables import PartFinder
+from dsm_native.scale.node_state import Carrier, Key
+from dsm_native.scale.script_values import ABSENT, Inspector, ScriptState, Uses
+
+
+class CarriedGlobals:
+    """The choices for one call or map.
+
+    Attributes:
+        reserved: The keys that the function uses, once it is pickled.
+    """
+
+    def __init__(self, state: ScriptState, inspector: Inspector, is_lazy: bool) -> None:
+        self._lock, self._inspector, self._is_lazy = state.lock, inspector, is_lazy
+        self.reserved: set[Key] = set()
+        self._changed: set[Key] = set()  # which need no further check
+
+    def find_changed(self, uses: Uses) -> set[Key]:
+        """Return the keys that a pickle refers to, and that the input has changed."""
+        if self._is_lazy:
+            with self._lock:
+                self._changed |= self._inspector.find_changed(uses, self._changed)
+        return self._changed & self._inspector.list_reachable(uses) if self._changed else set()
+
+    def can_update(self, uses: Uses) -> bool:
+        """Return whether a pickle refers to changed keys, and may have their new values."""
+        return bool(changed := self.find_changed(uses)) and self.can_replace(changed, changed)
+
+    def forget(self, keys: Iterable[Key]) -> None:
+        """Note that the manifest gets the present values of some keys."""
+        self._changed.difference_update(keys)
+
+    def find_sharing(self, finder: PartFinder, named: list[Any], keys: set[Key]) -> set[Key]:
+        """Return the keys that have a part of a pickle, other than those that it only names."""
+        with self._lock:
+            if holders := self._inspector.find_holders(finder.table, keys):
+                finder.table.exclude([*named, *filter(_is_interchangeable, finder.objects)])
+                holders = self._inspector.find_holders(finder.table, holders)
+        return set(holders)
+
+    def can_replace(self, keys: set[Key], changed: set[Key]) -> bool:
+        """Return whether an item may have its own values. Warn if it thus misses a change."""
+        if changed and not self.reserved.isdisjoint(keys):
+            warn(
+                "%r has changed since the start of a map, but the items get its earlier value, "
+                "because the mapped function uses it or a part of it too; pass the new value in "
+                "the items",
+                min(name for _, name in changed), once="global changed during a map",
+            )  # fmt: skip
+        return self.reserved.isdisjoint(keys)
+
+    def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
+        """Return a function or an item with the present values of some keys."""
+        values = [(key, self._inspector.get_value(key)) for key in keys]
+        return Carrier([one for one in values if one[1] is not ABSENT], part)
+
+
+def _is_interchangeable(value: Any) -> bool:
+    """Return True for tuples and annotations, which unrelated code often has in common."""
+    return type(value) in (tuple, GenericAlias, UnionType) or type(value).__module__ == "typing"
