@@ -28,7 +28,7 @@ from dsm_native._native.values.record_codec import dump_indexed, loads
 from dsm_native.etcd.application import observe_revisions, observed_revisions, opened_applications
 from dsm_native.scale.messages import ATOMS, Stored, decode, decode_outcome, encode_result
 from dsm_native.scale.meters import Address, mark_chunk, open_record
-from dsm_native.scale.node_state import Key, PoolState, use_state
+from dsm_native.scale.node_state import PoolState, use_state
 from dsm_native.scale.parcels import load_stored
 from dsm_native.shipping.pickling import pickled
 from dsm_native.tasks.item_types import check_for
@@ -85,7 +85,6 @@ class Task(NamedTuple):
 def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
     """Run the entries of the `BatchRun` that this node has claimed."""
     form, record, items = task.form, open_record(meter), run.items
-    by_run, by_entry = dict[Key, Any](), dict[Key, Any]()  # the values that carriers displace
     with use_state(form.pool) as state:
         try:
             if task.initializer and not state.is_set_up:
@@ -94,8 +93,8 @@ def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
             if form.layout == TIMED:
                 revisions, encoded = items
                 observe_revisions(revisions)
-                items = state.unwrap(state.load(decode, encoded), by_run)
-            run_entry = _create_runner(task, state, record, by_run, by_entry)
+                items = state.unwrap(state.load(decode, encoded))
+            run_entry = _create_runner(task, state, record)
         except KeyboardInterrupt:
             raise
         except BaseException as error:
@@ -107,21 +106,14 @@ def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
             with state.running():
                 run.call_each(run_entry, items)
         finally:
-            state.restore(by_entry)
-            state.restore(by_run)
+            state.restore(0)
 
 
-def _create_runner(
-    task: Task,
-    state: PoolState,
-    record: memoryview,
-    by_run: dict[Key, Any],
-    by_entry: dict[Key, Any],
-) -> Callable[[Any], Any]:
+def _create_runner(task: Task, state: PoolState, record: memoryview) -> Callable[[Any], Any]:
     layout, name = task.form.layout, task.form.name.encode(errors="replace")
 
     def adapt(function: Any) -> Any:
-        function = Metered(record, state.unwrap(function, by_run), name)
+        function = Metered(record, state.unwrap(function), name)
         if layout == CALL:
             return partial(_call_with_keywords, function)
         function = partial(_call_star, function) if task.is_star else function
@@ -134,6 +126,7 @@ def _create_runner(
         function = adapt(load_copy() if task.is_fresh else state.get_function(task.function))
     classes: Any = task.classes and state.get_classes(task.classes)
     dump, has_failed, observed = _create_encoder(state, layout), False, b""
+    displaced, kept = state.displaced, len(state.displaced)  # the function's values stay bound
 
     def run_entry(entry: Any) -> Any:
         nonlocal has_failed, observed
@@ -142,8 +135,8 @@ def _create_runner(
                 if has_failed:
                     return None
             else:
-                if by_entry:
-                    state.restore(by_entry)
+                if displaced:
+                    state.restore(kept)
                 if type(entry) is list:
                     required, entry = entry
                     if required != observed:
@@ -152,7 +145,7 @@ def _create_runner(
                 if type(entry) is bytes:
                     entry = load_group(classes, entry)
                 elif type(entry) is tuple:
-                    entry = state.unwrap(state.load(decode, entry[0]), by_entry)
+                    entry = state.unwrap(state.load(decode, entry[0]))
             result = (function or adapt(load_copy()))(entry)
             if opened_applications and (revisions := observed_revisions()):
                 return _encode_general(result, revisions, state, layout)

@@ -1,7 +1,7 @@
 """Chooses the globals that a pickle with local definitions carries to a `HostsPool`'s nodes.
 
-The standard pool cannot send a local function or class. Here it means a copy of the definition and
-of all that it uses, from the time of its pickle. The node's globals serve for that, except those
+The standard pool cannot send a local function or class. Here one runs on the node's globals, which
+keep the changes of calls. It needs its own copies of those
 
 - that the input has changed since the manifest got them, or
 - that have a part in common with a pickle of functions, such as a row in a closure. A reference
@@ -19,7 +19,8 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._native.tasks.part_tables import PartFinder
-from dsm_native.scale.node_state import Carrier, Key
+from dsm_native.scale.messages import Deferred
+from dsm_native.scale.node_state import Carrier, Key, bind_carried
 from dsm_native.scale.script_values import ABSENT, Inspector, ScriptState, Uses
 
 
@@ -63,8 +64,8 @@ class CarriedGlobals:
         if changed and not self.reserved.isdisjoint(keys):
             warn(
                 "%r has changed since the start of a map, but the items get its earlier value, "
-                "because the mapped function uses it or a part of it too; pass the new value in "
-                "the items",
+                "because the mapped function uses it, or data that it shares; pass the new value "
+                "in the items",
                 min(name for _, name in changed), once="global changed during a map",
             )  # fmt: skip
         return self.reserved.isdisjoint(keys)
@@ -72,7 +73,10 @@ class CarriedGlobals:
     def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
         """Return a function or an item with the present values of some keys."""
         values = [(key, self._inspector.get_value(key)) for key in keys]
-        return Carrier([one for one in values if one[1] is not ABSENT], part)
+        bindings: list[Any] = [
+            Deferred(bind_carried, *one) for one in values if one[1] is not ABSENT
+        ]
+        return Carrier(bindings, part)
 
 
 def _is_interchangeable(value: Any) -> bool:

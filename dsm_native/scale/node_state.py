@@ -148,6 +148,7 @@ class PoolState(Namespaces):
     def __init__(self) -> None:
         super().__init__()
         self.is_set_up = self._has_initializer = False
+        self.displaced: list[tuple[Key, Any]] = []  # by the values of carriers, in that order
         self._held: dict[Key, tuple[int, _Loaded]] = {}  # the version, and the values with it
         self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
         self._manifest, self._pickled_manifest = Manifest([], {}, {}), b""
@@ -244,22 +245,25 @@ class PoolState(Namespaces):
             self._sources[number] = self._load(number)
         return self._find_part(place)
 
-    def unwrap(self, value: Any, displaced: dict[Key, Any]) -> Any:
-        """Bind the values of a `Carrier`, and return its part. `displaced` gets the former ones."""
+    def _displace(self, key: Key, value: Any) -> None:
+        if key not in self._owned:
+            owner, name = key
+            present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
+            self.displaced.append((key, present.get(name)))
+            self._bind(key, value)
+
+    def unwrap(self, value: Any) -> Any:
+        """Return the part of a `Carrier`. Bind its values again, as it may have been retained."""
         if type(value) is not Carrier:
             return value
         for key, carried in value.values:
-            if key not in self._owned:
-                owner, name = key
-                present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
-                displaced.setdefault(key, present.get(name))
-                self._bind(key, carried)
+            self._displace(key, carried)
         return value.part
 
-    def restore(self, displaced: dict[Key, Any]) -> None:
-        """Undo `unwrap`."""
-        while displaced:
-            self._bind(*displaced.popitem())
+    def restore(self, count: int) -> None:
+        """Bind the displaced values again, except for the first `count`."""
+        while len(self.displaced) > count:
+            self._bind(*self.displaced.pop())
 
     def _bind(self, key: Key, value: Any) -> None:
         owner, name = key
@@ -353,6 +357,12 @@ def _find_loading() -> PoolState:
 def load_referring(data: bytes, *buffers: Any) -> Any:
     """Unpickle a value that refers to the places of parts (class_parts.py)."""
     return load_resolving(data, buffers, _find_loading()._find_shared_part)
+
+
+def bind_carried(key: Key, value: Any) -> tuple[Key, Any]:
+    """Bind a value of a `Carrier` at once, because unpickling its part may run methods."""
+    _find_loading()._displace(key, value)
+    return key, value
 
 
 def find_received(key: Key) -> Any:

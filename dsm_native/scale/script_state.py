@@ -201,17 +201,20 @@ class Snapshot:
         self, value: Any, needs: Needs, plain: tuple[Parts, _Scan], finder: PartFinder | None
     ) -> Parts:
         """Pickle a value again with its own globals, until it has all that it needs."""
-        (parts, scan), carried = plain, dict[Key, None]()
-        while keys := self._inspector.list_reachable(scan.uses):
-            wanted = changed = self._globals.find_changed(scan.uses)
-            if finder:
-                wanted = changed | self._globals.find_sharing(finder, scan.named, keys)
-                if wanted.issubset(carried):
-                    break
+        (parts, scan), carried = plain, set[Key]()
+        if finder is None and self._inspector.list_reachable(scan.uses):
+            parts, scan = self._pickle(value, needs, finder := PartFinder(has_identity))
+        while finder and (keys := self._inspector.list_reachable(scan.uses)):
+            sharing = self._globals.find_sharing(finder, scan.named, keys)
+            if not carried:  # the value's own parts of these are copies, as an argument's are
+                ignored = sharing & self._globals.reserved
+            changed = self._globals.find_changed(scan.uses)
+            if (wanted := changed | (sharing - ignored)) <= carried:
+                break
             if not self._globals.can_replace(wanted, changed):
                 return plain[0]
-            carried |= dict.fromkeys(sorted(wanted, key=repr))  # so that equal pickles stay equal
-            whole = self._globals.attach(carried, value) if carried else value
+            carried |= wanted
+            whole = self._globals.attach(sorted(carried, key=repr), value)  # equal for equal values
             parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
 

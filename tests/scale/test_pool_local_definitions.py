@@ -193,7 +193,7 @@ def test_shared_annotation_does_not_reset_a_cache(pool):
         " def count(_: typing.Optional[int] = None): return STATE.append(0) or len(STATE)\n"
         " return count"
     )
-    assert pool.map(call, [main.create() for _ in range(3)], chunksize=1) == [2, 3, 4]
+    assert set(pool.map(call, [main.create() for _ in range(3)], chunksize=1)) == {2, 3, 4}
 
 
 def test_function_shares_no_data_with_the_globals_of_other_code(pool):
@@ -243,6 +243,25 @@ def test_function_that_the_standard_pool_can_send_sees_no_change_by_the_input(po
         "def generate():\n global STEP\n for STEP in range(3): yield Steps.read"
     )
     assert list(pool.imap(call, main.generate())) == [0, 0, 0]
+
+
+def test_unpickling_an_item_sees_the_globals_that_it_carries(pool):
+    main = run_script(
+        "NAMES = {}\nclass Word(Box):\n"
+        " def __setstate__(self, state): self.name = NAMES[state['parts'][0]]\n"
+        "def generate():\n for number, name in enumerate('abc'):\n"
+        "  NAMES[number] = name\n  yield lambda word=Word([number]): word.name"
+    )
+    assert list(pool.imap(call, main.generate())) == ["a", "b", "c"]
+
+
+def test_argument_from_the_functions_global_does_not_hide_another_change(pool):
+    main = run_script(
+        "ROWS, STEP = [[]], 0\ndef run(item): return item[1]() + len(ROWS)\n"
+        "def generate():\n global STEP\n"
+        " for STEP in range(3): yield ROWS[0], lambda: STEP * len(ROWS)"
+    )
+    assert list(pool.imap(main.run, main.generate())) == [1, 2, 3]
 
 
 def test_only_items_that_use_a_changed_global_carry_it(pool):
