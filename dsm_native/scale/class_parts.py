@@ -32,6 +32,7 @@ class ClassParts:
 
     Attributes:
         sources: The deliveries to which its pickles refer. Each later manifest must list them.
+        holders: The keys whose places those are.
         table: The parts of the class table.
         replaced: The keys that have had several versions in the manifest.
     """
@@ -39,6 +40,7 @@ class ClassParts:
     def __init__(self, state: ScriptState, inspector: Inspector, is_lazy: bool) -> None:
         self._lock, self._inspector, self._is_lazy = state.lock, inspector, is_lazy
         self.sources: set[Delivery] = set()
+        self.holders: set[Key] = set()
         self.replaced: set[Key] = set()
         self._check_count = 0
         self._outdated: set[Key] = set()
@@ -74,6 +76,7 @@ class ClassParts:
                     return False
                 if self._is_unchanged(key, entry, size) and table.take_places(entry.table):
                     self.sources.add(self._inspector.placed[key][1])
+                    self.holders.add(key)
         return True
 
     def _rank(self, key: Key, holders: dict[Key, Entry]) -> tuple[bool, bool, int, int]:

@@ -179,13 +179,17 @@ class Snapshot:
 
     def _split_table(self, classes: list[Any], needs: Needs) -> Parts:
         finder, latest = PartFinder(has_identity), classes[self._table_length :]
+        is_sent = any(kind in self._carried for kind in latest if isinstance(kind, type))
         parts, scan = self._pickle(latest, Needs(self._state.engine), finder)
         # Small items carry nothing, so the manifest gets the input's changes.
         if any(map(_is_local_class, scan.list_classes())) and self._globals.can_update(scan.uses):
+            if self._globals.find_changed(scan.uses) & self._parts.holders:
+                return []  # earlier classes would keep the parts of the old version
             self._add(scan.uses, is_update=True)
         table = self._parts.extend_table(finder)
         if not self._parts.take_places(table, sum(map(len, parts))):
-            if len(self._classes) >= CLASSES_MAX:
+            # A delivery would replace the attributes of a class that a large item has carried.
+            if is_sent or len(self._classes) >= CLASSES_MAX:
                 return []
             self._add(Uses([], scan.classes))
         self._table_length = len(classes)

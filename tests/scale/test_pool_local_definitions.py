@@ -219,6 +219,28 @@ def test_definitions_see_what_the_input_has_added(pool, table, factory, padding)
     assert pool.map(main.read, [0]) == [45]
 
 
+def test_late_change_of_a_global_does_not_separate_it_from_earlier_classes(pool):
+    main = run_script(
+        "TABLE = {Box(): number for number in range(40)}\ndef generate():\n"
+        " yield from (tasks := [*map(create, TABLE)])\n"
+        " TABLE[key := Box()] = 40\n yield create(key)\n yield from tasks"
+    )
+    add_factory(main, "subclass", "TABLE[own]")
+    assert list(pool.imap(call, main.generate())) == [*range(41), *range(40)]
+
+
+def test_small_and_large_items_find_their_keys_in_a_growing_global(pool):
+    main = run_script(
+        "TABLE = {}\ndef generate():\n for number in range(40):\n"
+        "  TABLE[key := Box()] = number\n"
+        "  for size in 10_000, 0:\n   task = create(key)\n   task.padding = bytes(size)\n"
+        "   yield task\n  yield from [task] * 3\n  task = create(key)\n"
+        "  task.padding = bytes(10_000)\n  yield task"
+    )
+    add_factory(main, "subclass", "TABLE[own]")
+    assert list(pool.imap(call, main.generate())) == [at // 6 for at in range(240)]
+
+
 def test_node_restores_a_global_that_items_have_carried(pool):
     main = run_script(
         "MODE = 'first'\ndef read(): return MODE\ndef generate():\n global MODE\n"
