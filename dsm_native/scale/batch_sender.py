@@ -108,7 +108,7 @@ class BatchSender:
         self._session, self._engine = session, session.engine
         self._key, self._script = session.open()
         self.form = Form(self._key.key, name_function(function), layout, chunksize)
-        snapshot = self._snapshot = Snapshot(self._script, is_lazy)
+        snapshot = self._snapshot = Snapshot(self._script, is_lazy, bool(session.initializer))
         needs = self._needs = Needs(self._engine, session.needs)
         parts = snapshot.split_function(add_script_classes(self._engine, function), needs)
         store, is_fresh = self._script.store, has_state(function)

@@ -8,20 +8,22 @@ keep the changes of calls. It needs its own copies of those
   would let one call's changes reach the next, and a separate copy would not be the same object.
 
 The pickle carries those globals and class attributes, and a node binds them only for the calls that
-use it. The mapped function must keep its own, so an item carries none if the function uses one.
+use it. The mapped function must keep its own. If it uses one of them, the item's functions get a
+namespace of their own, with copies of all their globals. That would cut them off from an
+initializer and from the methods of classes, so with those the item keeps the node's globals.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from types import GenericAlias, UnionType
+from types import FunctionType, GenericAlias, ModuleType, UnionType
 from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._native.tasks.part_tables import PartFinder
 from dsm_native.scale.messages import Deferred
-from dsm_native.scale.node_state import Carrier, Key, bind_carried
-from dsm_native.scale.script_values import ABSENT, Inspector, ScriptState, Uses
+from dsm_native.scale.node_state import CLASS, Carrier, Key, bind_carried
+from dsm_native.scale.script_values import ABSENT, Inspector, ScriptState, Uses, reduce_function
 
 
 class CarriedGlobals:
@@ -41,7 +43,11 @@ class CarriedGlobals:
         if self._is_lazy:
             with self._lock:
                 self._changed |= self._inspector.find_changed(uses, self._changed)
-        return self._changed & self._inspector.list_reachable(uses) if self._changed else set()
+        return (
+            self._changed & self._inspector.list_reachable(uses.list_keys())
+            if self._changed
+            else set()
+        )
 
     def can_update(self, uses: Uses) -> bool:
         """Return whether a pickle refers to changed keys, and may have their new values."""
@@ -70,6 +76,14 @@ class CarriedGlobals:
             )  # fmt: skip
         return self.reserved.isdisjoint(keys)
 
+    def can_isolate(self, uses: Uses, changed: set[Key]) -> bool:
+        """Return whether the classes to which a pickle refers use no data of the script."""
+        reachable = self._inspector.list_reachable
+        keys = reachable([key for key in reachable(uses.list_keys()) if key[1] == CLASS])
+        values = [self._inspector.get_value(key) for key in keys if isinstance(key[0], int)]
+        is_code = all(isinstance(one, type | FunctionType | ModuleType) for one in values)
+        return is_code and keys.isdisjoint(changed)
+
     def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
         """Return a function or an item with the present values of some keys."""
         values = [(key, self._inspector.get_value(key)) for key in keys]
@@ -77,6 +91,14 @@ class CarriedGlobals:
             Deferred(bind_carried, *one) for one in values if one[1] is not ABSENT
         ]
         return Carrier(bindings, part)
+
+
+def reduce_isolated(function: Any, by_value: Any) -> Any:
+    """Reduce a function with its globals, which on a node are not those of the pool."""
+    if (reduction := reduce_function(function, by_value)) is None:
+        return None
+    _, (make, *arguments), (*state, _), *others = reduction
+    return make, tuple(arguments), (*state, 0), *others  # without a number, it gets no name
 
 
 def _is_interchangeable(value: Any) -> bool:

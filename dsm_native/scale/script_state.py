@@ -27,7 +27,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
-from dsm_native.scale.carried_globals import CarriedGlobals
+from dsm_native.scale.carried_globals import CarriedGlobals, reduce_isolated
 from dsm_native.scale.class_hooks import list_hook_owners
 from dsm_native.scale.class_parts import ClassParts, split_referring
 from dsm_native.scale.deliveries import (
@@ -70,13 +70,14 @@ from dsm_native.shipping.sharing import has_identity
 GROWTHS_MAX, ATTEMPTS_MAX = 16, 20
 CLASSES_MAX = 150  # that a table delivers instead of carrying them; each costs more than the last
 _CACHED = type(cache(int))
+_ALL_KEYS: Container[Key] = []  # only its identity counts
 
 
 class _Scan:
     """Describes one pickle.
 
     Attributes:
-        inline: The keys whose values it must hold, instead of their names.
+        inline: The keys whose values it must hold, instead of their names, or `_ALL_KEYS`.
         uses: The globals and the classes to which it refers.
         named: The top-level functions and the sentinels among those.
         functions: The local functions that it carries.
@@ -100,13 +101,17 @@ class Snapshot:
     Args:
         state: That of the pool.
         is_lazy: Whether the input runs between two parts, and may thus define classes.
+        has_initializer: Whether the nodes may have globals that the script lacks.
 
     Attributes:
         encode_manifest: Returns the pickled `Manifest` for all parts so far, and its `Needs`. Any
             thread may call it. Only one may call the other methods.
     """
 
-    def __init__(self, state: ScriptState, is_lazy: bool = False) -> None:
+    def __init__(
+        self, state: ScriptState, is_lazy: bool = False, has_initializer: bool = False
+    ) -> None:
+        self._has_initializer = has_initializer
         self._state, self._is_lazy, self._inspector = state, is_lazy, Inspector(state)
         self._placed, self._namespaces = self._inspector.placed, self._inspector.namespaces
         self._classes = self._inspector.classes  # results refer to them
@@ -160,7 +165,8 @@ class Snapshot:
         finder = PartFinder(has_identity) if self._had_functions and not latest else None
         parts, scan = self._pickle(value, needs, latest[1].table if latest else finder)
         has_local = scan.functions or any(map(_is_local_class, scan.list_classes()))
-        is_outdated = has_local and self._globals.can_update(scan.uses)
+        check = self._globals.can_update if scan.classes else self._globals.find_changed
+        is_outdated = has_local and check(scan.uses)
         if latest and (is_outdated or not scan.classes):
             return self._split(value, needs)  # without the references
         if latest and latest[0] == [*scan.classes]:
@@ -206,13 +212,15 @@ class Snapshot:
     ) -> Parts:
         """Pickle a value again with its own globals, until it has all that it needs."""
         (parts, scan), carried = plain, set[Key]()
-        if finder is None and self._inspector.list_reachable(scan.uses):
+        if finder is None and self._inspector.list_reachable(scan.uses.list_keys()):
             parts, scan = self._pickle(value, needs, finder := PartFinder(has_identity))
-        while finder and (keys := self._inspector.list_reachable(scan.uses)):
+        while finder and (keys := self._inspector.list_reachable(scan.uses.list_keys())):
             sharing = self._globals.find_sharing(finder, scan.named, keys)
+            changed = self._globals.find_changed(scan.uses)
+            if (changed | sharing) & self._globals.reserved and self._can_isolate(scan, changed):
+                return self._pickle(value, needs, inline=_ALL_KEYS)[0]
             if not carried:  # the value's own parts of these are copies, as an argument's are
                 ignored = sharing & self._globals.reserved
-            changed = self._globals.find_changed(scan.uses)
             if (wanted := changed | (sharing - ignored)) <= carried:
                 break
             if not self._globals.can_replace(wanted, changed):
@@ -221,6 +229,10 @@ class Snapshot:
             whole = self._globals.attach(sorted(carried, key=repr), value)  # equal for equal values
             parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
+
+    def _can_isolate(self, scan: _Scan, changed: set[Key]) -> bool:
+        is_tied = self._has_initializer or scan.classes
+        return not is_tied and self._globals.can_isolate(scan.uses, changed)
 
     def _pickle(
         self,
@@ -235,7 +247,10 @@ class Snapshot:
         def split(references: Any) -> Parts:
             extension = partial(self._reduce_part, scan)
             options = {"extension": extension, "creation": self._guard_hooks}
-            return needs.split(value, PARCEL_BYTES_MIN, references=references, **options)
+            arrays = (lambda _: None) if inline else None  # rules out the plain pickler
+            return needs.split(
+                value, PARCEL_BYTES_MIN, references=references, arrays=arrays, **options
+            )
 
         if isinstance(parts_to, PartTable):
             parts = split_referring(split, parts_to) if self._parts.sources else split(None)
@@ -254,6 +269,8 @@ class Snapshot:
     def _reduce_part(self, scan: _Scan, value: Any, by_value: Any) -> Any:
         """Refer to top-level functions and sentinels by name, as the standard pool does."""
         place = None
+        if scan.inline is _ALL_KEYS and not isinstance(value, type):
+            return reduce_isolated(value, by_value)
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
             if type(value) is FunctionType:
                 return by_value(value)  # with private globals

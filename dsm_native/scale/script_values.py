@@ -133,9 +133,9 @@ class Inspector:
                         found.due[key] = content
         return found
 
-    def list_reachable(self, uses: Uses) -> set[Key]:
-        """Return the keys that a pickle refers to, directly or indirectly."""
-        return list_reachable(uses.list_keys(), lambda key: self._used.get(key, []))
+    def list_reachable(self, keys: list[Key]) -> set[Key]:
+        """Return some keys of the manifest, and all that their values use."""
+        return list_reachable(keys, lambda key: self._used.get(key, []))
 
     def find_changed(self, uses: Uses, omitted: Container[Key]) -> set[Key]:
         """Return the keys that a pickle refers to, and whose value in the manifest is outdated."""

@@ -250,13 +250,37 @@ def test_node_restores_a_global_that_items_have_carried(pool):
     assert pool.apply(main.read) == "first"
 
 
-def test_mapped_function_keeps_its_globals_and_the_map_warns(pool, caplog):
-    main = run_script(
-        "PENDING = {0: 'a', 1: 'b'}\ndef run(item): return PENDING[item[0]]\n"
-        "def generate():\n for key in 0, 1: yield key, PENDING.pop(key), lambda: PENDING"
-    )
-    assert list(pool.imap(main.run, main.generate())) == ["a", "b"]
+PENDING = """
+PENDING, MISSING, BOX = {0: 'a', 1: 'b'}, object(), Box()
+class Queue:
+    def count(self): return len(PENDING)
+def run(item): return PENDING[item[0]], item[1]()
+def count(default=MISSING): return len(PENDING) if default is MISSING else BOX
+def generate(task):
+    for key in 0, 1:
+        del PENDING[key]
+        yield key, task
+"""
+
+
+def test_mapped_function_and_an_item_each_see_their_own_version_of_a_global(pool, caplog):
+    main = run_script(PENDING + "task = lambda: count()")
+    assert list(pool.imap(main.run, main.generate(main.task))) == [("a", 1), ("b", 0)]
+    assert "has changed" not in caplog.text
+
+
+def test_method_keeps_the_mapped_functions_version_and_the_map_warns(pool, caplog):
+    main = run_script(PENDING + "task = lambda: Queue().count()")
+    assert list(pool.imap(main.run, main.generate(main.task))) == [("a", 2), ("b", 2)]
     assert "'PENDING' has changed since the start of a map" in caplog.text
+
+
+def test_closure_shares_a_key_with_a_global_that_the_mapped_function_uses_too(pool):
+    main = run_script(
+        "UNIT = Box()\nFACTORS = {UNIT: 7}\ndef run(task): return task() * FACTORS[UNIT]\n"
+        "def create(unit): return lambda: FACTORS.pop(unit)"
+    )
+    assert pool.map(main.run, [main.create(main.UNIT)] * 3, chunksize=1) == [49] * 3
 
 
 def test_function_that_the_standard_pool_can_send_sees_no_change_by_the_input(pool):
