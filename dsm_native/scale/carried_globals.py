@@ -9,14 +9,14 @@ keep the changes of calls. It needs its own copies of those
 
 The pickle carries those globals and class attributes, and a node binds them only for the calls that
 use it. The mapped function must keep its own. If it uses one of them, the item's functions get a
-namespace of their own, with copies of all their globals. That would cut them off from an
-initializer and from the methods of classes, so with those the item keeps the node's globals.
+namespace of their own, with copies of all their globals. If that would cut them off from an
+initializer or from a class that uses one of those, the item keeps the node's globals.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from types import FunctionType, GenericAlias, ModuleType, UnionType
+from types import GenericAlias, ModuleType, UnionType
 from typing import Any
 
 from dsm_native._base.log import warn
@@ -76,13 +76,15 @@ class CarriedGlobals:
             )  # fmt: skip
         return self.reserved.isdisjoint(keys)
 
-    def can_isolate(self, uses: Uses, changed: set[Key]) -> bool:
-        """Return whether the classes to which a pickle refers use no data of the script."""
+    def list_class_keys(self, uses: Uses) -> set[Key]:
+        """Return the keys of the classes to which a pickle refers, and all that those use."""
         reachable = self._inspector.list_reachable
-        keys = reachable([key for key in reachable(uses.list_keys()) if key[1] == CLASS])
-        values = [self._inspector.get_value(key) for key in keys if isinstance(key[0], int)]
-        is_code = all(isinstance(one, type | FunctionType | ModuleType) for one in values)
-        return is_code and keys.isdisjoint(changed)
+        return reachable([key for key in reachable(uses.list_keys()) if key[1] == CLASS])
+
+    def has_copied_global(self, keys: set[Key]) -> bool:
+        """Return whether one of the keys is a global that a namespace of its own would copy."""
+        values = (self._inspector.get_value(key) for key in keys if isinstance(key[0], int))
+        return not all(isinstance(one, type | ModuleType) for one in values)
 
     def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
         """Return a function or an item with the present values of some keys."""

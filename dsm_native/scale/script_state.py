@@ -217,8 +217,9 @@ class Snapshot:
         while finder and (keys := self._inspector.list_reachable(scan.uses.list_keys())):
             sharing = self._globals.find_sharing(finder, scan.named, keys)
             changed = self._globals.find_changed(scan.uses)
-            if (changed | sharing) & self._globals.reserved and self._can_isolate(scan, changed):
-                return self._pickle(value, needs, inline=_ALL_KEYS)[0]
+            is_contested = not self._globals.reserved.isdisjoint(changed | sharing)
+            if is_contested and (isolated := self._isolate(value, needs, scan, changed)):
+                return isolated
             if not carried:  # the value's own parts of these are copies, as an argument's are
                 ignored = sharing & self._globals.reserved
             if (wanted := changed | (sharing - ignored)) <= carried:
@@ -230,9 +231,16 @@ class Snapshot:
             parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
 
-    def _can_isolate(self, scan: _Scan, changed: set[Key]) -> bool:
-        is_tied = self._has_initializer or scan.classes
-        return not is_tied and self._globals.can_isolate(scan.uses, changed)
+    def _isolate(self, value: Any, needs: Needs, scan: _Scan, changed: set[Key]) -> Parts | None:
+        """Pickle functions with their own namespace, unless other code needs the same objects."""
+        if self._has_initializer or scan.classes:
+            return None
+        keys = self._globals.list_class_keys(scan.uses)
+        if keys & changed or self._globals.has_copied_global(keys):
+            return None
+        finder = PartFinder(has_identity) if keys else None
+        parts, _ = self._pickle(value, needs, finder, _ALL_KEYS)
+        return None if finder and self._globals.find_sharing(finder, [], keys) else parts
 
     def _pickle(
         self,

@@ -283,6 +283,18 @@ def test_closure_shares_a_key_with_a_global_that_the_mapped_function_uses_too(po
     assert pool.map(main.run, [main.create(main.UNIT)] * 3, chunksize=1) == [49] * 3
 
 
+@pytest.mark.parametrize(
+    "member", ["def get(self, value=UNSET): return value", "def get(self): return find()"]
+)
+def test_function_keeps_the_objects_that_a_class_has_too(pool, member):
+    main = run_script(
+        f"ROWS, UNSET = [[1]], object()\ndef find(): return UNSET\nclass Option:\n {member}\n"
+        "def create(row): return lambda: (row in ROWS, Option().get() is UNSET)\n"
+        "def run(task): return task(), len(ROWS)"
+    )
+    assert pool.map(main.run, [main.create(main.ROWS[0])]) == [((True, True), 1)]
+
+
 def test_function_that_the_standard_pool_can_send_sees_no_change_by_the_input(pool):
     main = run_script(
         "STEP = 0\nclass Steps:\n @staticmethod\n def read(): return STEP\n"
