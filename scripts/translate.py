@@ -11,10 +11,20 @@ import os
 import runpy
 import shutil
 import sys
+from pathlib import Path
 
 from Cython import __path__ as cython_path
 from Cython import __version__ as cython_version
 from setuptools import Extension
+
+# Cython compiles `get` of a typed dict to a borrowed reference. Without the GIL, another thread may
+# free that value before its count is raised.
+GET_START = b"GetItemDefault(PyObject* d, PyObject* key, PyObject* default_value) {\n"
+OWNING_GET = b"""#ifdef Py_GIL_DISABLED
+    PyObject *owned;
+    return PyDict_GetItemRef(d, key, &owned) ? owned : Py_NewRef(default_value);
+#endif
+"""
 
 
 def name_module(path: str) -> str:
@@ -33,6 +43,13 @@ def choose_cache_options() -> dict[str, object]:
     if not os.path.exists(declarations):
         shutil.copytree(f"{cython_path[0]}/Includes", declarations)
     return {"cache": f"{folder}/output", "include_path": [".", declarations]}
+
+
+def protect_dict_get(path: Path) -> None:
+    """Make `dict.get` in a C file take its reference atomically in a free-threaded build."""
+    code = path.read_bytes()
+    if GET_START in code and GET_START + OWNING_GET not in code:
+        path.write_bytes(code.replace(GET_START, GET_START + OWNING_GET))
 
 
 def translate(shared: str, sources: list[str]) -> None:
@@ -54,6 +71,8 @@ def translate(shared: str, sources: list[str]) -> None:
         },
         **choose_cache_options(),
     )
+    for path in (*sources, shared):
+        protect_dict_get(Path(path).with_suffix(".c"))
 
 
 # From Python 3.14 on, Cython's worker processes import this file.
