@@ -18,7 +18,9 @@ import fcntl
 import io
 import os
 import pickle
+import threading
 import weakref
+from _queue import SimpleQueue  # gevent replaces that of `queue`
 from collections.abc import Callable, Sequence
 from functools import partial
 from posix import urandom
@@ -60,7 +62,8 @@ class Parcel:
 
     def __init__(self, engine: Engine, parts: Parts, needs: Any) -> None:
         self.key, self.client, self.needs = urandom(16).hex(), engine.client, needs
-        finalizer = weakref.finalize(self, _start_withdrawal, engine.board, self.key, os.getpid())
+        (withdrawals := _withdrawals.get()).expect()
+        finalizer = weakref.finalize(self, withdrawals.request, engine.board, self.key)
         finalizer.atexit, self.withdraw = False, finalizer
         self.unreported_bytes = sum(map(len, parts))
         self.source = engine.publish(self.key, Pieces(cut_pieces(parts, PIECE_BYTES)))
@@ -72,30 +75,59 @@ class Parcel:
         )
 
 
-_withdrawals: PerProcess[dict[str, Thread]] = PerProcess(dict)
+class _Withdrawals:
+    """Deletes the keys of a process's parcels. Its thread runs while there are any.
 
+    A finalizer must not wait for the engine, in whose thread it may run. Nor may it start a thread:
+    Python 3.11 may run it within `sys._current_frames`, which holds a lock that a new thread needs.
+    """
 
-def _start_withdrawal(board: Board, key: str, pid: int) -> None:
-    """Delete the key in a new thread, because a finalizer may run in the engine's own."""
+    def __init__(self) -> None:
+        self.pending: set[str] = set()
+        self._requests: SimpleQueue[tuple[Board, str]] = SimpleQueue()
+        self._lock, self._count = threading.Lock(), 0
 
-    def withdraw() -> None:
+    def expect(self) -> None:
+        """Prepare for one more call of `request`."""
+        with self._lock, contextlib.suppress(RuntimeError):  # the interpreter is exiting
+            if not self._count:
+                Thread(self._dispatch, name="dsm parcels", writes=False).start()
+            self._count += 1
+
+    def request(self, board: Board, key: str) -> None:
+        """Have a key deleted. This is safe in a finalizer."""
+        self.pending.add(key)
+        self._requests.put((board, key))
+
+    def _dispatch(self) -> None:
+        while True:
+            self._start_deletion(*self._requests.get())
+            with self._lock:
+                self._count -= 1
+                if not self._count:
+                    return
+
+    def _start_deletion(self, board: Board, key: str) -> None:
+        try:
+            Thread(self._delete, (board, key)).start()  # so a lost client delays no other
+        except RuntimeError:  # the interpreter is exiting
+            self.pending.discard(key)
+
+    def _delete(self, board: Board, key: str) -> None:
         with contextlib.suppress(Exception):  # the client has closed, which frees its parcels
             board.delete(key)
-        del _withdrawals.get()[key]
+        self.pending.discard(key)
 
-    if pid == os.getpid():
-        try:
-            _withdrawals.get().setdefault(key, Thread(withdraw)).start()
-        except RuntimeError:  # the interpreter is exiting
-            del _withdrawals.get()[key]
+
+_withdrawals = PerProcess(_Withdrawals)
 
 
 @atexit.register
 def _await_withdrawals() -> None:
     """Let the threads leave Ray's native code before the interpreter is finalized."""
     deadline = time.monotonic() + EXIT_S
-    for thread in _withdrawals.get().copy().values():
-        thread.join(max(0.0, deadline - time.monotonic()))
+    while _withdrawals.get().pending and time.monotonic() < deadline:
+        time.sleep(0.002)
 
 
 # ---- in a worker ---------------------------------------------------------------------------------

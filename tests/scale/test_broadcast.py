@@ -6,12 +6,14 @@ import contextlib
 import os
 import pickle
 import signal
+import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
-from processes import eventually, started
+from processes import TIMEOUT_S, environment, eventually, started
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor
@@ -137,6 +139,8 @@ pool = HostsExecutor(client, linger=0, nodes=2)
 model = pool.broadcast(np.ones({LENGTH}))
 print(pool.submit(lambda: locate(model)).result()[2], flush=True)
 import signal
+import subprocess
+import sys
 signal.pause()
 """
     with HostsExecutor(hosts.client, linger=0, nodes=2) as pool:
@@ -154,3 +158,31 @@ def test_plain_pickle_of_a_local_broadcast_contains_the_value():
     with dsm.Cluster(nodes=1) as cluster, cluster.executor() as pool:
         data = pickle.dumps(pool.broadcast(np.ones(LENGTH)))
     assert pickle.loads(data).sum() == LENGTH
+
+
+COLLECTED_PARCELS = """
+import gc, queue, sys, types
+from dsm_native.scale.parcels import Parcel
+deleted = queue.Queue()
+board = types.SimpleNamespace(delete=deleted.put)
+engine = types.SimpleNamespace(client=None, board=board, publish=lambda *_: None)
+def read_frames():
+    gc.enable()
+    sys._current_frames()  # as Dask's profiler does
+for threshold in range(1, 9):
+    gc.collect()
+    gc.disable()
+    cycle = [Parcel(engine, [b""], None)]
+    cycle.append(cycle)
+    key = cycle[0].key
+    del cycle
+    gc.set_threshold(threshold)
+    read_frames()
+    gc.collect()
+    assert deleted.get() == key
+"""
+
+
+def test_parcel_that_is_collected_while_a_profiler_reads_frames_is_withdrawn():
+    command = [sys.executable, "-c", COLLECTED_PARCELS]
+    subprocess.run(command, env=environment(), timeout=TIMEOUT_S, check=True)
