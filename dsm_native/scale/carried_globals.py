@@ -8,22 +8,22 @@ keep the changes of calls. It needs its own copies of those
   would let one call's changes reach the next, and a separate copy would not be the same object.
 
 The pickle carries those globals and class attributes, and a node binds them only for the calls that
-use it. The mapped function must keep its own. If it uses one of them, the item's functions get a
-namespace of their own, with copies of all their globals. If that would cut them off from an
-initializer or from a class that uses one of those, the item keeps the node's globals.
+use it. The mapped function must keep its own. If it uses one of them, the item gets a namespace of
+its own, with copies of all its globals and class attributes. That would cut it off from an
+initializer, so in a pool with one, the item keeps the node's globals.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from types import GenericAlias, ModuleType, UnionType
+from types import GenericAlias, UnionType
 from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._native.tasks.part_tables import PartFinder
 from dsm_native.scale.messages import Deferred
-from dsm_native.scale.node_state import CLASS, Carrier, Key, bind_carried
-from dsm_native.scale.script_values import ABSENT, Inspector, ScriptState, Uses, reduce_function
+from dsm_native.scale.node_state import ABSENT, CLASS, Carrier, Key, bind_carried
+from dsm_native.scale.script_values import Inspector, ScriptState, Uses, reduce_function
 
 
 class CarriedGlobals:
@@ -36,7 +36,17 @@ class CarriedGlobals:
     def __init__(self, state: ScriptState, inspector: Inspector, is_lazy: bool) -> None:
         self._lock, self._inspector, self._is_lazy = state.lock, inspector, is_lazy
         self.reserved: set[Key] = set()
+        self._roots: list[Key] = []  # those of them to which its pickle refers
         self._changed: set[Key] = set()  # which need no further check
+
+    def reserve(self) -> None:
+        """Note that the keys so far are those of the function."""
+        self.reserved, self._roots = set(self._inspector.placed), [*self._inspector.roots]
+
+    def list_private(self, uses: Uses) -> set[Key]:
+        """Return the keys that the function uses, other than through the classes of a pickle."""
+        keys = self._inspector.list_reachable(uses.list_keys())
+        return self._inspector.list_reachable(self._roots, {key for key in keys if key[1] == CLASS})
 
     def find_changed(self, uses: Uses) -> set[Key]:
         """Return the keys that a pickle refers to, and that the input has changed."""
@@ -48,10 +58,6 @@ class CarriedGlobals:
             if self._changed
             else set()
         )
-
-    def can_update(self, uses: Uses) -> bool:
-        """Return whether a pickle refers to changed keys, and may have their new values."""
-        return bool(changed := self.find_changed(uses)) and self.can_replace(changed, changed)
 
     def forget(self, keys: Iterable[Key]) -> None:
         """Note that the manifest gets the present values of some keys."""
@@ -76,19 +82,15 @@ class CarriedGlobals:
             )  # fmt: skip
         return self.reserved.isdisjoint(keys)
 
-    def list_class_keys(self, uses: Uses) -> set[Key]:
-        """Return the keys of the classes to which a pickle refers, and all that those use."""
-        reachable = self._inspector.list_reachable
-        return reachable([key for key in reachable(uses.list_keys()) if key[1] == CLASS])
-
-    def has_copied_global(self, keys: set[Key]) -> bool:
-        """Return whether one of the keys is a global that a namespace of its own would copy."""
-        values = (self._inspector.get_value(key) for key in keys if isinstance(key[0], int))
-        return not all(isinstance(one, type | ModuleType) for one in values)
+    def list_attributes(self, uses: Uses) -> set[Key]:
+        """Return the keys of the attributes of all classes that a pickle uses."""
+        keys = self._inspector.list_reachable(uses.list_keys())
+        return {key for key in keys if isinstance(key[0], bytes) and key[1] != CLASS}
 
     def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
         """Return a function or an item with the present values of some keys."""
-        values = [(key, self._inspector.get_value(key)) for key in keys]
+        ordered = sorted(keys, key=repr)  # so equal values have equal pickles
+        values = [(key, self._inspector.get_value(key)) for key in ordered]
         bindings: list[Any] = [
             Deferred(bind_carried, *one) for one in values if one[1] is not ABSENT
         ]

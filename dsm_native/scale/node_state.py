@@ -43,6 +43,7 @@ from dsm_native.tasks.outcomes import failure
 
 Key = tuple[int | bytes, str]  # the origin of a namespace or the token of a class, and a name
 CLASS = ""  # the name of the key whose value is the class itself
+ABSENT = object()  # the value of a key that does not exist
 NAMESAKES_MAX = 8  # classes of one name whose state is retained
 FUNCTIONS_MAX = 64  # whose closures are retained
 LEASE_S = 60.0  # an engine may stop all its workers between two batches
@@ -249,7 +250,7 @@ class PoolState(Namespaces):
         if key not in self._owned:
             owner, name = key
             present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
-            self.displaced.append((key, present.get(name)))
+            self.displaced.append((key, present.get(name, ABSENT)))
             self._bind(key, value)
 
     def unwrap(self, value: Any) -> Any:
@@ -263,7 +264,22 @@ class PoolState(Namespaces):
     def restore(self, count: int) -> None:
         """Bind the displaced values again, except for the first `count`."""
         while len(self.displaced) > count:
-            self._bind(*self.displaced.pop())
+            key, value = self.displaced.pop()
+            if value is ABSENT:
+                self._unbind(key)
+            else:
+                self._bind(key, value)
+
+    def _unbind(self, key: Key) -> None:
+        owner, name = key
+        if isinstance(owner, int):
+            self.shared[owner].pop(name, None)
+            self.shared[owner][SENT].pop(name, None)
+        elif (kind := find_class(owner)) not in self._owned_classes:
+            if name in vars(kind):
+                delattr(kind, name)
+            if kind in self.own_classes:
+                self.own_classes[kind].values.pop(name, None)
 
     def _bind(self, key: Key, value: Any) -> None:
         owner, name = key

@@ -23,7 +23,7 @@ import sys
 from collections.abc import Callable, Container, Mapping
 from functools import cache, partial
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from dsm_native._native.tasks.part_tables import PartFinder, PartTable
@@ -62,6 +62,7 @@ from dsm_native.scale.script_values import (
     origin_of,
     reduce_function,
 )
+from dsm_native.scale.stored_values import digest_parts
 from dsm_native.shipping.namespaces import Globals
 from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import is_pickled_by_value
@@ -70,22 +71,22 @@ from dsm_native.shipping.sharing import has_identity
 GROWTHS_MAX, ATTEMPTS_MAX = 16, 20
 CLASSES_MAX = 150  # that a table delivers instead of carrying them; each costs more than the last
 _CACHED = type(cache(int))
-_ALL_KEYS: Container[Key] = []  # only its identity counts
 
 
 class _Scan:
     """Describes one pickle.
 
     Attributes:
-        inline: The keys whose values it must hold, instead of their names, or `_ALL_KEYS`.
+        inline: The keys whose values it must hold, instead of their names.
+        is_isolated: Whether its functions have a namespace of their own.
         uses: The globals and the classes to which it refers.
         named: The top-level functions and the sentinels among those.
         functions: The local functions that it carries.
         classes: The classes that it carries, with the reducer that pickles them by value.
     """
 
-    def __init__(self, inline: Container[Key]) -> None:
-        self.inline, self.uses = inline, Uses([], {})
+    def __init__(self, inline: Container[Key], is_isolated: bool) -> None:
+        self.inline, self.is_isolated, self.uses = inline, is_isolated, Uses([], {})
         self.named: list[Any] = []
         self.functions: list[Any] = []
         self.classes: dict[type, Callable[[Any], Any]] = {}
@@ -93,6 +94,17 @@ class _Scan:
     def list_classes(self) -> list[type]:
         """Return the classes that it carries or refers to."""
         return [*self.classes, *self.uses.classes]
+
+
+class _Referring(NamedTuple):
+    """The classes that an item has carried, and their parts.
+
+    The digest is of their pickle, if the input may change a part to which they refer.
+    """
+
+    classes: list[type]
+    parts: PartFinder
+    digest: object
 
 
 class Snapshot:
@@ -120,21 +132,22 @@ class Snapshot:
         self._globals = CarriedGlobals(state, self._inspector, is_lazy)
         self._growths = self._table_length = 0
         # Items tend to repeat. These two describe the latest ones, to spare a second pickle.
-        self._latest: tuple[list[type], PartFinder] | None = None  # their classes and those parts
+        self._latest: _Referring | None = None
         self._had_functions = False
         self.encode_manifest = cache(partial(_encode_manifest, state.engine, {}, [], {}))
 
     def split_function(self, function: Any, needs: Needs) -> Parts:
         """Pickle the function, before any item."""
         parts = self.split(function, needs)
-        self._globals.reserved, self._had_functions = set(self._placed), False
+        self._globals.reserve()
+        self._had_functions = False
         return parts
 
     def split_initializer(self, call: Any, needs: Needs) -> Parts:
         """Pickle the initializer with its arguments. Its closures share as a class does."""
         parts, scan = self._pickle(call, needs)
-        own, size = self._find_parts(scan.functions)
-        self._parts.take_places(own.table, size)
+        own, pickled = self._find_parts(scan.functions)
+        self._parts.take_places(own.table, sum(map(len, pickled)))
         return self._pickle(call, needs, own.table)[0] if self._parts.sources else parts
 
     def split(self, value: Any, needs: Needs) -> Parts:
@@ -163,34 +176,49 @@ class Snapshot:
         """Let carried classes refer to the manifest if they can. Otherwise carry the globals."""
         latest, self._latest = self._latest, None
         finder = PartFinder(has_identity) if self._had_functions and not latest else None
-        parts, scan = self._pickle(value, needs, latest[1].table if latest else finder)
-        has_local = scan.functions or any(map(_is_local_class, scan.list_classes()))
-        check = self._globals.can_update if scan.classes else self._globals.find_changed
-        is_outdated = has_local and check(scan.uses)
+        parts, scan = self._pickle(value, needs, latest.parts.table if latest else finder)
+        is_outdated = self._is_outdated(scan)
         if latest and (is_outdated or not scan.classes):
             return self._split(value, needs)  # without the references
-        if latest and latest[0] == [*scan.classes]:
+        if latest and latest.classes == [*scan.classes] and self._is_unchanged(latest):
             self._latest = latest
             return parts
-        self._had_functions = bool(is_outdated or (scan.functions and not scan.classes))
+        self._had_functions = is_outdated or bool(scan.functions and not scan.classes)
         if self._had_functions:
             return self._add_globals(value, needs, (parts, scan), finder)
         if not scan.classes:
             return parts
-        own, size = self._find_parts([*scan.classes])
-        if not self._parts.take_places(own.table, size):
+        own, pickled = self._find_parts([*scan.classes])
+        if not self._parts.take_places(own.table, sum(map(len, pickled))):
             return self._add_globals(value, needs, self._pickle(value, needs), None)
-        self._latest = [*scan.classes], own
+        digest = digest_parts(pickled) if self._is_lazy and self._parts.sources else None
+        self._latest = _Referring([*scan.classes], own, digest)
         return self._pickle(value, needs, own.table)[0] if self._parts.sources else parts
+
+    def _is_unchanged(self, latest: _Referring) -> bool:
+        digest = latest.digest
+        return digest is None or digest == digest_parts(self._find_parts(latest.classes)[1])
+
+    def _is_outdated(self, scan: _Scan) -> bool:
+        """Return whether local definitions need the input's changes, and have a way to get them."""
+        if not scan.functions and not any(map(_is_local_class, scan.list_classes())):
+            return False
+        changed = self._globals.find_changed(scan.uses)
+        if changed and scan.classes and self._has_initializer:
+            return self._globals.can_replace(changed, changed)
+        return bool(changed)
 
     def _split_table(self, classes: list[Any], needs: Needs) -> Parts:
         finder, latest = PartFinder(has_identity), classes[self._table_length :]
         is_sent = any(kind in self._carried for kind in latest if isinstance(kind, type))
         parts, scan = self._pickle(latest, Needs(self._state.engine), finder)
         # Small items carry nothing, so the manifest gets the input's changes.
-        if any(map(_is_local_class, scan.list_classes())) and self._globals.can_update(scan.uses):
-            if self._globals.find_changed(scan.uses) & self._parts.holders:
+        has_local = any(map(_is_local_class, scan.list_classes()))
+        if has_local and (changed := self._globals.find_changed(scan.uses)):
+            if changed & self._parts.holders:
                 return []  # earlier classes would keep the parts of the old version
+            if not self._has_initializer and changed & self._globals.list_private(scan.uses):
+                return []
             self._add(scan.uses, is_update=True)
         table = self._parts.extend_table(finder)
         if not self._parts.take_places(table, sum(map(len, parts))):
@@ -201,11 +229,10 @@ class Snapshot:
         self._table_length = len(classes)
         return self._pickle(classes, needs, table)[0]
 
-    def _find_parts(self, definitions: list[Any]) -> tuple[PartFinder, int]:
-        """Return the parts of some definitions, and the size of their pickle."""
+    def _find_parts(self, definitions: list[Any]) -> tuple[PartFinder, Parts]:
+        """Return the parts of some definitions, and their pickle."""
         finder = PartFinder(has_identity)
-        parts, _ = self._pickle(definitions, Needs(self._state.engine), finder)
-        return finder, sum(map(len, parts))
+        return finder, self._pickle(definitions, Needs(self._state.engine), finder)[0]
 
     def _add_globals(
         self, value: Any, needs: Needs, plain: tuple[Parts, _Scan], finder: PartFinder | None
@@ -217,9 +244,8 @@ class Snapshot:
         while finder and (keys := self._inspector.list_reachable(scan.uses.list_keys())):
             sharing = self._globals.find_sharing(finder, scan.named, keys)
             changed = self._globals.find_changed(scan.uses)
-            is_contested = not self._globals.reserved.isdisjoint(changed | sharing)
-            if is_contested and (isolated := self._isolate(value, needs, scan, changed)):
-                return isolated
+            if not self._has_initializer and self._globals.reserved & (changed | sharing):
+                return self._isolate(value, needs, scan)
             if not carried:  # the value's own parts of these are copies, as an argument's are
                 ignored = sharing & self._globals.reserved
             if (wanted := changed | (sharing - ignored)) <= carried:
@@ -227,20 +253,19 @@ class Snapshot:
             if not self._globals.can_replace(wanted, changed):
                 return plain[0]
             carried |= wanted
-            whole = self._globals.attach(sorted(carried, key=repr), value)  # equal for equal values
+            whole = self._globals.attach(carried, value)
             parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
 
-    def _isolate(self, value: Any, needs: Needs, scan: _Scan, changed: set[Key]) -> Parts | None:
-        """Pickle functions with their own namespace, unless other code needs the same objects."""
-        if self._has_initializer or scan.classes:
-            return None
-        keys = self._globals.list_class_keys(scan.uses)
-        if keys & changed or self._globals.has_copied_global(keys):
-            return None
-        finder = PartFinder(has_identity) if keys else None
-        parts, _ = self._pickle(value, needs, finder, _ALL_KEYS)
-        return None if finder and self._globals.find_sharing(finder, [], keys) else parts
+    def _isolate(self, value: Any, needs: Needs, scan: _Scan) -> Parts:
+        """Pickle a value with a namespace of its own, which the methods of its classes use too."""
+        keys = self._globals.list_attributes(scan.uses)
+        while True:
+            whole = self._globals.attach(keys, value)
+            parts, scan = self._pickle(whole, needs, inline=keys, is_isolated=True)
+            if (used := self._globals.list_attributes(scan.uses)) <= keys:
+                return parts
+            keys |= used
 
     def _pickle(
         self,
@@ -248,9 +273,10 @@ class Snapshot:
         needs: Needs,
         parts_to: PartFinder | PartTable | None = None,
         inline: Container[Key] = (),
+        is_isolated: bool = False,
     ) -> tuple[Parts, _Scan]:
         """Pickle a value, and deliver what it uses. List its parts, or refer to a table's."""
-        scan = _Scan(inline)
+        scan = _Scan(inline, is_isolated)
 
         def split(references: Any) -> Parts:
             extension = partial(self._reduce_part, scan)
@@ -269,7 +295,7 @@ class Snapshot:
             self._carried.update({kind: _has_script_hooks(kind, one) for kind, one in new.items()})
             self._add(scan.uses, has_new_hooks=any(self._carried[kind] for kind in new))
             if not self._classes.isdisjoint(scan.classes):  # a global has brought one of them
-                return self._pickle(value, needs, parts_to, inline)
+                return self._pickle(value, needs, parts_to, inline, is_isolated)
         return parts, scan
 
     # ---- pickler extensions ----------------------------------------------------------------------
@@ -277,7 +303,7 @@ class Snapshot:
     def _reduce_part(self, scan: _Scan, value: Any, by_value: Any) -> Any:
         """Refer to top-level functions and sentinels by name, as the standard pool does."""
         place = None
-        if scan.inline is _ALL_KEYS and not isinstance(value, type):
+        if scan.is_isolated and not isinstance(value, type) and type(value) is not object:
             return reduce_isolated(value, by_value)
         if self._growths >= GROWTHS_MAX and self._is_temporary(value):
             if type(value) is FunctionType:

@@ -19,7 +19,7 @@ from dsm_native._native.tasks.part_tables import PartFinder, PartTable
 from dsm_native.scale.deliveries import Content, Entry, Placed, list_ancestry, list_reachable
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
-from dsm_native.scale.node_state import CLASS, Key, find_class, name_class
+from dsm_native.scale.node_state import ABSENT, CLASS, Key, find_class, name_class
 from dsm_native.scale.stored_values import ValueStore, digest_parts
 from dsm_native.shipping.namespaces import ORIGIN
 from dsm_native.shipping.pickling import is_dispatcher, known_by_name
@@ -27,7 +27,6 @@ from dsm_native.shipping.sharing import has_identity, is_mutable
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
 
-ABSENT = object()
 _CACHES = "_abc_impl", "__slotnames__"  # the attributes that Python adds to a class for itself
 _CONSTANTS = (int, float, complex, str, bytes, bool, type(None))
 _SHORT_BYTES = 256  # of a constant whose text is its digest
@@ -86,6 +85,7 @@ class Inspector:
 
     Attributes:
         placed: The keys of its manifest.
+        roots: Those of them to which its pickles refer directly.
         classes: Those of its manifest.
         namespaces: The globals of the functions so far, by origin.
         checked: The keys whose entries are known to be current, with the `Uses` of their values.
@@ -95,12 +95,13 @@ class Inspector:
     def __init__(self, state: ScriptState) -> None:
         self._state = state
         self.placed: Placed = {}
+        self.roots: set[Key] = set()
         self.classes: set[type] = set()
         self.namespaces: dict[int, dict[str, Any]] = {}
         self.checked: dict[Key, Uses] = {}
         self._bases: dict[Key, tuple[Content, Uses]] = {}  # measured once for each class
         self._used: dict[Key, list[Key]] = {}
-        self._functions: dict[Key, tuple[Any, tuple[Content, Uses]]] = {}
+        self._functions: dict[Key, tuple[object, tuple[Content, Uses]]] = {}
 
     def reduce(self, uses: Uses, value: Any, by_value: Any) -> Any:
         """Reduce a class to a reference, and a function without its globals."""
@@ -119,6 +120,7 @@ class Inspector:
     def update_entries(self, uses: Uses, omitted: Container[Key], listed: Container[type]) -> Found:
         """Check all that a pickle refers to, except for some keys and classes."""
         found, waiting, entries = Found(), [uses], self._state.entries
+        self.roots.update(uses.list_keys())
         while waiting:
             for key, value in self._list_values(waiting.pop(), found.classes, listed):
                 if key not in found.values and key not in omitted:
@@ -133,12 +135,12 @@ class Inspector:
                         found.due[key] = content
         return found
 
-    def list_reachable(self, keys: list[Key]) -> set[Key]:
-        """Return some keys of the manifest, and all that their values use."""
-        return list_reachable(keys, lambda key: self._used.get(key, []))
+    def list_reachable(self, keys: list[Key], ends: Container[Key] = ()) -> set[Key]:
+        """Return some keys of the manifest, and all that their values use, up to the `ends`."""
+        return list_reachable(keys, lambda key: [] if key in ends else self._used.get(key, []))
 
     def find_changed(self, uses: Uses, omitted: Container[Key]) -> set[Key]:
-        """Return the keys that a pickle refers to, and whose value in the manifest is outdated."""
+        """Return the keys that a pickle refers to, and whose value the manifest lacks."""
         changed, waiting, seen, classes = set(), [uses], set[Key](), set[type]()
         while waiting:
             for key, value in self._list_values(waiting.pop(), classes, ()):
@@ -148,9 +150,16 @@ class Inspector:
                         content, used = self._measure_again(key, value)
                         if self._get_entry(key) and self._matches(key, value, content):
                             self.checked[key] = used
-                        elif key in self.placed:
+                            if key[1] != CLASS:  # a function may use a new global
+                                self._used[key] = used.list_keys()
+                        else:
                             changed.add(key)
                     waiting.append(used)
+        if added := changed - self.placed.keys():
+            for key in added:
+                if (key[0], CLASS) in self.placed:
+                    self._used[key[0], CLASS].append(key)
+            changed -= added - self.list_reachable(uses.list_keys())  # only changed values use them
         return changed
 
     def find_holders(self, table: PartTable, keys: Iterable[Key]) -> dict[Key, Entry]:
@@ -170,8 +179,9 @@ class Inspector:
             return self.measure(key, value)
         if set(value.__code__.co_freevars) - {"__class__"}:  # the script may assign those
             return self.measure(key, value)
-        if self._functions.get(key, (None,))[0] is not value:
-            self._functions[key] = value, self.measure(key, value)
+        state = value, len(value.__globals__)  # its pickle omits the globals that do not exist
+        if self._functions.get(key, (None,))[0] != state:
+            self._functions[key] = state, self.measure(key, value)
         return self._functions[key][1]
 
     def _list_values(

@@ -7,6 +7,7 @@ import os
 import random
 import signal
 import sys
+from functools import partial
 from operator import attrgetter, call
 
 import pytest
@@ -35,8 +36,13 @@ def hosts():
 
 
 @pytest.fixture
-def pool(hosts):
-    with HostsPool(hosts.client, cluster=hosts.names[0], nodes=1, linger=0) as opened:
+def create_pool(hosts):
+    return partial(HostsPool, hosts.client, cluster=hosts.names[0], nodes=1, linger=0)
+
+
+@pytest.fixture
+def pool(create_pool):
+    with create_pool() as opened:
         yield opened
 
 
@@ -177,13 +183,13 @@ def test_change_to_a_closures_part_of_a_global_reaches_no_other_pickle(pool):
     assert pool.apply(main.read) == main.DEFAULTS
 
 
-def test_closure_of_the_initializer_shares_its_data_with_the_globals(hosts):
+def test_closure_of_the_initializer_shares_its_data_with_the_globals(create_pool):
     main = run_script(
         "ROW = []\nROWS = [ROW]\ndef read(): return ROW, ROWS\n"
         "def create(row): return lambda: row.append(len(ROWS))"
     )
     set_up = main.create(main.ROW)
-    with HostsPool(hosts.client, set_up, cluster=hosts.names[0], nodes=1, linger=0) as pool:
+    with create_pool(set_up) as pool:
         assert pool.apply(main.read) == ([1], [[1]])
 
 
@@ -269,10 +275,80 @@ def test_mapped_function_and_an_item_each_see_their_own_version_of_a_global(pool
     assert "has changed" not in caplog.text
 
 
-def test_method_keeps_the_mapped_functions_version_and_the_map_warns(pool, caplog):
+def test_mapped_function_and_a_method_each_see_their_own_version_of_a_global(pool):
     main = run_script(PENDING + "task = lambda: Queue().count()")
-    assert list(pool.imap(main.run, main.generate(main.task))) == [("a", 2), ("b", 2)]
+    assert list(pool.imap(main.run, main.generate(main.task))) == [("a", 1), ("b", 0)]
+    main.PENDING[5] = "c"
+    assert pool.apply(main.Queue().count) == 1
+
+
+def test_item_keeps_the_mapped_functions_version_after_an_initializer(create_pool, caplog):
+    main = run_script(PENDING + "task = lambda: count()")
+    with create_pool(int) as pool:
+        assert list(pool.imap(main.run, main.generate(main.task))) == [("a", 2), ("b", 2)]
     assert "'PENDING' has changed since the start of a map" in caplog.text
+
+
+GROWING = """
+TABLE = {}
+def generate():
+    for number in range(40):
+        TABLE[key := Box()] = number
+        yield create(key)
+"""
+
+
+@ENCODINGS
+@pytest.mark.parametrize("factory", FACTORIES)
+def test_definitions_see_additions_that_the_mapped_function_does_not(pool, factory, padding):
+    main = run_script(GROWING + "def run(task): return task(), len(TABLE)")
+    add_factory(main, factory, "TABLE[own]", padding)
+    assert list(pool.imap(main.run, main.generate())) == [(at, 0) for at in range(40)]
+
+
+@ENCODINGS
+def test_subclasses_see_additions_if_the_mapped_function_names_their_base(pool, padding):
+    main = run_script(GROWING + "def run(task): return isinstance(task, Base) and task()")
+    add_factory(main, "subclass", "TABLE[own]", padding)
+    assert list(pool.imap(main.run, main.generate())) == list(range(40))
+
+
+def test_small_items_see_additions_after_an_initializer(create_pool):
+    main = run_script(GROWING + "def run(task): return task(), task() in TABLE.values()")
+    add_factory(main, "subclass", "TABLE[own]")
+    with create_pool(int) as pool:
+        assert list(pool.imap(main.run, main.generate())) == [(at, True) for at in range(40)]
+
+
+def test_item_with_its_own_namespace_keeps_the_scripts_sentinels(pool):
+    main = run_script(
+        PENDING + "def compare(item): return item[1]() is MISSING, len(PENDING)\n"
+        "task = lambda: [MISSING, PENDING][0]"
+    )
+    assert list(pool.imap(main.compare, main.generate(main.task))) == [(True, 2)] * 2
+
+
+@pytest.mark.parametrize("name", ["STEP", "Steps.latest"])
+def test_function_sees_a_name_that_the_input_has_defined(pool, name):
+    main = run_script(
+        f"class Steps: pass\ndef read():\n try: return {name}\n"
+        " except (NameError, AttributeError): return None\n"
+        "def generate():\n global STEP\n yield lambda: read()\n"
+        f" for {name} in range(3): yield lambda: read()\n del {name}"
+    )
+    assert list(pool.imap(call, main.generate())) == [None, 0, 1, 2]
+    assert pool.apply(main.read) is None
+
+
+def test_large_items_of_one_class_see_each_change_of_its_data(pool):
+    main = run_script(
+        "ROW = [0]\nROWS = [ROW]\ndef run(task): return task(), len(ROWS)\n"
+        "def generate():\n yield from (tasks := [*map(create, [ROW] * 30)])\n"
+        " for ROW[0] in range(5): yield tasks[-1]"
+    )
+    add_factory(main, "subclass", "own[0]", 10_000)
+    expected = [(value, 1) for value in [0] * 30 + [*range(5)]]
+    assert list(pool.imap(main.run, main.generate())) == expected
 
 
 def test_closure_shares_a_key_with_a_global_that_the_mapped_function_uses_too(pool):
@@ -352,13 +428,13 @@ def test_classes_with_their_own_keys_do_not_grow_the_manifest_without_end(pool, 
     assert sum(not name for _, name in pool._session.open()[1].entries) == 40
 
 
-def test_carried_global_does_not_replace_that_of_the_initializer(hosts):
+def test_carried_global_does_not_replace_that_of_the_initializer(create_pool):
     main = run_script(
         "MODE = STEP = 0\ndef set_up():\n global MODE\n MODE = 'own'\n"
         "def generate():\n global MODE, STEP\n"
         " for STEP in range(3):\n  MODE = STEP\n  yield lambda: (MODE, STEP)"
     )
-    with HostsPool(hosts.client, main.set_up, cluster=hosts.names[0], nodes=1, linger=0) as pool:
+    with create_pool(main.set_up) as pool:
         assert list(pool.imap(call, main.generate())) == [("own", step) for step in range(3)]
 
 
