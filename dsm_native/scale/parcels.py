@@ -18,9 +18,8 @@ import fcntl
 import io
 import os
 import pickle
-import threading
 import weakref
-from _queue import SimpleQueue  # gevent replaces that of `queue`
+from _queue import Empty, SimpleQueue  # gevent replaces that of `queue`
 from collections.abc import Callable, Sequence
 from functools import partial
 from posix import urandom
@@ -28,7 +27,7 @@ from typing import Any, NoReturn
 
 from dsm_native import attached
 from dsm_native._base.descriptors import reopen_descriptor
-from dsm_native._base.per_process import PerProcess
+from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
@@ -46,7 +45,7 @@ from dsm_native.tasks import garbage
 from dsm_native.tasks.broadcasts import map_file, retain_value
 
 FILE_PREFIX = "dsm-parcel-"
-EXIT_S = 1.0
+EXIT_S = LINGER_S = 1.0
 
 # ---- in the submitter ----------------------------------------------------------------------------
 
@@ -62,8 +61,8 @@ class Parcel:
 
     def __init__(self, engine: Engine, parts: Parts, needs: Any) -> None:
         self.key, self.client, self.needs = urandom(16).hex(), engine.client, needs
-        (withdrawals := _withdrawals.get()).expect()
-        finalizer = weakref.finalize(self, withdrawals.request, engine.board, self.key)
+        board, withdrawals = engine.board, _Withdrawals.expect(engine.client)
+        finalizer = weakref.finalize(self, withdrawals.request, board, self.key)
         finalizer.atexit, self.withdraw = False, finalizer
         self.unreported_bytes = sum(map(len, parts))
         self.source = engine.publish(self.key, Pieces(cut_pieces(parts, PIECE_BYTES)))
@@ -76,58 +75,66 @@ class Parcel:
 
 
 class _Withdrawals:
-    """Deletes the keys of a process's parcels. Its thread runs while there are any.
+    """Deletes the keys of one client's parcels, so that a lost client delays no other.
 
-    A finalizer must not wait for the engine, in whose thread it may run. Nor may it start a thread:
-    Python 3.11 may run it within `sys._current_frames`, which holds a lock that a new thread needs.
+    A finalizer must not wait for the engine, in whose thread it may run. Nor may it cause a thread
+    to start or exit: Python 3.11 may run it within `sys._current_frames`, which holds a lock that
+    both need (gh-106883). The thread therefore starts with the first parcel, and outlasts the last.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, client_id: int) -> None:
         self.pending: set[str] = set()
         self._requests: SimpleQueue[tuple[Board, str]] = SimpleQueue()
-        self._lock, self._count = threading.Lock(), 0
+        self._client_id, self._count, self._is_running = client_id, 0, False
 
-    def expect(self) -> None:
-        """Prepare for one more call of `request`."""
-        with self._lock, contextlib.suppress(RuntimeError):  # the interpreter is exiting
-            if not self._count:
-                Thread(self._dispatch, name="dsm parcels", writes=False).start()
-            self._count += 1
+    @staticmethod
+    def expect(client: Any) -> _Withdrawals:
+        """Return those of a client, prepared for one more call of `request`."""
+        by_client = _withdrawals.get()
+        with _changing.get():
+            if (found := by_client.get(id(client))) is None:
+                found = by_client[id(client)] = _Withdrawals(id(client))
+            found._count += 1
+            if not found._is_running:
+                with contextlib.suppress(RuntimeError):  # the next parcel tries again
+                    Thread(found._serve, name="dsm parcels", writes=False).start()
+                    found._is_running = True
+        return found
 
     def request(self, board: Board, key: str) -> None:
         """Have a key deleted. This is safe in a finalizer."""
         self.pending.add(key)
         self._requests.put((board, key))
 
-    def _dispatch(self) -> None:
+    def _serve(self) -> None:
         while True:
-            self._start_deletion(*self._requests.get())
-            with self._lock:
-                self._count -= 1
-                if not self._count:
-                    return
-
-    def _start_deletion(self, board: Board, key: str) -> None:
-        try:
-            Thread(self._delete, (board, key)).start()  # so a lost client delays no other
-        except RuntimeError:  # the interpreter is exiting
-            self.pending.discard(key)
+            try:
+                self._delete(*self._requests.get(timeout=None if self._count else LINGER_S))
+            except Empty:
+                with _changing.get():
+                    if not self._count:
+                        del _withdrawals.get()[self._client_id]
+                        return
 
     def _delete(self, board: Board, key: str) -> None:
         with contextlib.suppress(Exception):  # the client has closed, which frees its parcels
             board.delete(key)
         self.pending.discard(key)
+        with _changing.get():
+            self._count -= 1
 
 
-_withdrawals = PerProcess(_Withdrawals)
+_withdrawals = PerProcess(dict[int, _Withdrawals])  # by the id of the client
+_changing = declare_lock()
 
 
 @atexit.register
 def _await_withdrawals() -> None:
     """Let the threads leave Ray's native code before the interpreter is finalized."""
     deadline = time.monotonic() + EXIT_S
-    while _withdrawals.get().pending and time.monotonic() < deadline:
-        time.sleep(0.002)
+    for withdrawals in [*_withdrawals.get().values()]:
+        while withdrawals.pending and time.monotonic() < deadline:
+            time.sleep(0.002)
 
 
 # ---- in a worker ---------------------------------------------------------------------------------

@@ -8,15 +8,17 @@ import pickle
 import signal
 import subprocess
 import sys
+import threading
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from processes import TIMEOUT_S, environment, eventually, started
 
 import dsm_native as dsm
-from dsm_native.scale import HostsExecutor
+from dsm_native.scale import HostsExecutor, parcels
 from dsm_native.shipping.pickling import pickled
 from dsm_native.tasks.broadcasts import LocalValue
 
@@ -139,8 +141,6 @@ pool = HostsExecutor(client, linger=0, nodes=2)
 model = pool.broadcast(np.ones({LENGTH}))
 print(pool.submit(lambda: locate(model)).result()[2], flush=True)
 import signal
-import subprocess
-import sys
 signal.pause()
 """
     with HostsExecutor(hosts.client, linger=0, nodes=2) as pool:
@@ -161,18 +161,20 @@ def test_plain_pickle_of_a_local_broadcast_contains_the_value():
 
 
 COLLECTED_PARCELS = """
-import gc, queue, sys, types
+import gc, queue, sys, time, types
 from dsm_native.scale.parcels import Parcel
 deleted = queue.Queue()
 board = types.SimpleNamespace(delete=deleted.put)
 engine = types.SimpleNamespace(client=None, board=board, publish=lambda *_: None)
+class Slow:
+    def __del__(self): time.sleep(0.01)  # lets other threads run, as a future of Dask does
 def read_frames():
     gc.enable()
     sys._current_frames()  # as Dask's profiler does
 for threshold in range(1, 9):
     gc.collect()
     gc.disable()
-    cycle = [Parcel(engine, [b""], None)]
+    cycle = [Parcel(engine, [b""], None), Slow()]
     cycle.append(cycle)
     key = cycle[0].key
     del cycle
@@ -186,3 +188,32 @@ for threshold in range(1, 9):
 def test_parcel_that_is_collected_while_a_profiler_reads_frames_is_withdrawn():
     command = [sys.executable, "-c", COLLECTED_PARCELS]
     subprocess.run(command, env=environment(), timeout=TIMEOUT_S, check=True)
+
+
+def create_parcel(client, delete):
+    board = SimpleNamespace(delete=delete)
+    engine = SimpleNamespace(client=client, board=board, publish=lambda *_: None)
+    return parcels.Parcel(engine, [b""], None)
+
+
+def test_lost_client_delays_no_other_withdrawal_and_the_threads_end():
+    before, has_returned, deleted = set(threading.enumerate()), threading.Event(), []
+    lost, other = object(), object()
+    create_parcel(lost, lambda _: has_returned.wait(TIMEOUT_S))
+    key = create_parcel(other, deleted.append).key
+    eventually(lambda: deleted == [key], "the withdrawal")
+    threads = [one for one in {*threading.enumerate()} - before if one.name == "dsm parcels"]
+    has_returned.set()
+    eventually(lambda: threads and not any(one.is_alive() for one in threads), "the threads' exit")
+
+
+def test_parcels_are_withdrawn_after_a_thread_has_failed_to_start(monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    client, deleted = object(), []
+    with monkeypatch.context() as patch:
+        patch.setattr(parcels.Thread, "start", refuse)
+        first = create_parcel(client, deleted.append).key
+    second = create_parcel(client, deleted.append).key
+    eventually(lambda: deleted == [first, second], "both withdrawals")
