@@ -8,9 +8,12 @@ keep the changes of calls. It needs its own copies of those
   would let one call's changes reach the next, and a separate copy would not be the same object.
 
 The pickle carries those globals and class attributes, and a node binds them only for the calls that
-use it. The mapped function must keep its own. If it uses one of them, the item gets a namespace of
-its own, with copies of all its globals and class attributes. That would cut it off from an
-initializer, so in a pool with one, the item keeps the node's globals.
+use it. The mapped function must keep its own. If it uses one of them, the item or the class table
+gets a namespace of its own, with copies of all its globals and class attributes. There are two
+limits, and a warning names a change that an item misses because of them:
+
+- An item leaves the classes that the function uses as they are.
+- A namespace of its own would lack the initializer's globals, so a pool with one has none.
 """
 
 from __future__ import annotations
@@ -74,27 +77,39 @@ class CarriedGlobals:
     def can_replace(self, keys: set[Key], changed: set[Key]) -> bool:
         """Return whether an item may have its own values. Warn if it thus misses a change."""
         if changed and not self.reserved.isdisjoint(keys):
-            warn(
-                "%r has changed since the start of a map, but the items get its earlier value, "
-                "because the mapped function uses it, or data that it shares; pass the new value "
-                "in the items",
-                min(name for _, name in changed), once="global changed during a map",
-            )  # fmt: skip
+            _warn_of_missed(changed)
         return self.reserved.isdisjoint(keys)
 
-    def list_attributes(self, uses: Uses) -> set[Key]:
-        """Return the keys of the attributes of all classes that a pickle uses."""
+    def warn_of_shared_classes(self, uses: Uses, changed: set[Key]) -> None:
+        """Warn if an item uses a changed key through a class of the function."""
+        keys = self._inspector.list_reachable(uses.list_keys()) & self.reserved
+        classes = [key for key in keys if key[1] == CLASS]
+        if missed := changed & self.reserved & self._inspector.list_reachable(classes):
+            _warn_of_missed(missed)
+
+    def list_attributes(self, uses: Uses, omitted: set[Key]) -> set[Key]:
+        """Return the keys of the attributes of all classes that a pickle uses, except for some."""
         keys = self._inspector.list_reachable(uses.list_keys())
-        return {key for key in keys if isinstance(key[0], bytes) and key[1] != CLASS}
+        return {key for key in keys - omitted if isinstance(key[0], bytes) and key[1] != CLASS}
 
     def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
-        """Return a function or an item with the present values of some keys."""
+        """Return a function, an item or a class table with the present values of some keys."""
         ordered = sorted(keys, key=repr)  # so equal values have equal pickles
-        values = [(key, self._inspector.get_value(key)) for key in ordered]
-        bindings: list[Any] = [
-            Deferred(bind_carried, *one) for one in values if one[1] is not ABSENT
-        ]
+        values = {key: self._inspector.get_value(key) for key in ordered}
+        bindings = {
+            key: Deferred(bind_carried, key, one)
+            for key, one in values.items()
+            if one is not ABSENT
+        }
         return Carrier(bindings, part)
+
+
+def _warn_of_missed(keys: set[Key]) -> None:
+    warn(
+        "%r has changed since the start of a map, but the items get its earlier value, because the "
+        "mapped function uses it, or data that it shares; pass the new value in the items",
+        min(name for _, name in keys), once="global changed during a map",
+    )  # fmt: skip
 
 
 def reduce_isolated(function: Any, by_value: Any) -> Any:

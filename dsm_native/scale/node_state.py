@@ -67,9 +67,9 @@ class Manifest(NamedTuple):
 
 
 class Carrier(NamedTuple):
-    """A function or an item, with its own values of some keys (carried_globals.py)."""
+    """A function, an item or a class table, with its own values (carried_globals.py)."""
 
-    values: list[tuple[Key, Any]]
+    values: dict[Key, Any]
     part: Any
 
 
@@ -149,7 +149,8 @@ class PoolState(Namespaces):
     def __init__(self) -> None:
         super().__init__()
         self.is_set_up = self._has_initializer = False
-        self.displaced: list[tuple[Key, Any]] = []  # by the values of carriers, in that order
+        # The values that those of carriers have replaced, in that order, and each carrier's own.
+        self.displaced: list[tuple[Key, Any, dict[Key, Any]]] = []
         self._held: dict[Key, tuple[int, _Loaded]] = {}  # the version, and the values with it
         self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
         self._manifest, self._pickled_manifest = Manifest([], {}, {}), b""
@@ -159,7 +160,7 @@ class PoolState(Namespaces):
         self._owned_classes: set[type] = set()
         self._hooked = weakref.WeakValueDictionary[bytes, type]()  # by token; their hooks have run
         self._functions: dict[Any, Any] = {}  # the most recently used one is last
-        # The key of the latest class table, and a function that restores and returns its classes.
+        # The key of the latest class table, and a function that restores it, and lists it.
         self._table: tuple[object, Callable[[], list[Any]]] = None, list
 
     def set_up(self, manifest: bytes, initializer: Stored) -> None:
@@ -246,29 +247,33 @@ class PoolState(Namespaces):
             self._sources[number] = self._load(number)
         return self._find_part(place)
 
-    def _displace(self, key: Key, value: Any) -> None:
-        if key not in self._owned:
-            owner, name = key
-            present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
-            self.displaced.append((key, present.get(name, ABSENT)))
-            self._bind(key, value)
+    def _get_bound(self, key: Key) -> Any:
+        owner, name = key
+        present = self.shared[owner] if isinstance(owner, int) else vars(find_class(owner))
+        return present.get(name, ABSENT)
+
+    def _displace(self, values: dict[Key, Any]) -> None:
+        for key, value in values.items():
+            if key not in self._owned:
+                self.displaced.append((key, self._get_bound(key), values))
+                self._bind(key, value)
 
     def unwrap(self, value: Any) -> Any:
         """Return the part of a `Carrier`. Bind its values again, as it may have been retained."""
         if type(value) is not Carrier:
             return value
-        for key, carried in value.values:
-            self._displace(key, carried)
+        self._displace(value.values)
         return value.part
 
     def restore(self, count: int) -> None:
-        """Bind the displaced values again, except for the first `count`."""
+        """Bind the displaced values again, except for the first `count`.
+
+        A carrier keeps the values that its calls have assigned.
+        """
         while len(self.displaced) > count:
-            key, value = self.displaced.pop()
-            if value is ABSENT:
-                self._unbind(key)
-            else:
-                self._bind(key, value)
+            key, value, carried = self.displaced.pop()
+            carried[key] = self._get_bound(key)
+            self._bind(key, value)
 
     def _unbind(self, key: Key) -> None:
         owner, name = key
@@ -283,7 +288,9 @@ class PoolState(Namespaces):
 
     def _bind(self, key: Key, value: Any) -> None:
         owner, name = key
-        if isinstance(owner, int):
+        if value is ABSENT:
+            self._unbind(key)
+        elif isinstance(owner, int):
             self.shared[owner][name] = self.shared[owner][SENT][name] = value
         elif name != CLASS and (kind := find_class(owner)) not in self._owned_classes:
             if vars(kind).get(name, self) is not value:
@@ -339,8 +346,8 @@ class PoolState(Namespaces):
     def get_classes(self, table: bytes) -> list[Any]:
         """Return a class table. The latest one is retained, with the state of its classes."""
         if self._table[0] != (key := (table, self._pickled_manifest)):
-            self._table = key, self.load_function(lambda: pickle.loads(table).copy)
-        return self._table[1]()
+            self._table = key, self.load_function(lambda: [pickle.loads(table)].copy)
+        return [*self.unwrap(*self._table[1]())]
 
     def reduce_result(self, value: Any, _by_value: Any) -> Any:
         """As a pickler extension, refer to the classes that the submitter has sent."""
@@ -375,10 +382,10 @@ def load_referring(data: bytes, *buffers: Any) -> Any:
     return load_resolving(data, buffers, _find_loading()._find_shared_part)
 
 
-def bind_carried(key: Key, value: Any) -> tuple[Key, Any]:
+def bind_carried(key: Key, value: Any) -> Any:
     """Bind a value of a `Carrier` at once, because unpickling its part may run methods."""
-    _find_loading()._displace(key, value)
-    return key, value
+    _find_loading()._displace({key: value})
+    return value
 
 
 def find_received(key: Key) -> Any:

@@ -131,6 +131,7 @@ class Snapshot:
         self._parts = ClassParts(state, self._inspector, is_lazy)
         self._globals = CarriedGlobals(state, self._inspector, is_lazy)
         self._growths = self._table_length = 0
+        self._is_table_isolated = False
         # Items tend to repeat. These two describe the latest ones, to spare a second pickle.
         self._latest: _Referring | None = None
         self._had_functions = False
@@ -214,11 +215,15 @@ class Snapshot:
         parts, scan = self._pickle(latest, Needs(self._state.engine), finder)
         # Small items carry nothing, so the manifest gets the input's changes.
         has_local = any(map(_is_local_class, scan.list_classes()))
-        if has_local and (changed := self._globals.find_changed(scan.uses)):
+        changed = self._globals.find_changed(scan.uses) if has_local else set()
+        if changed and not self._has_initializer:
+            self._is_table_isolated |= bool(changed & self._globals.list_private(scan.uses))
+        if self._is_table_isolated:
+            self._table_length = len(classes)
+            return self._isolate(classes, needs, scan, omitted=set())
+        if changed:
             if changed & self._parts.holders:
                 return []  # earlier classes would keep the parts of the old version
-            if not self._has_initializer and changed & self._globals.list_private(scan.uses):
-                return []
             self._add(scan.uses, is_update=True)
         table = self._parts.extend_table(finder)
         if not self._parts.take_places(table, sum(map(len, parts))):
@@ -245,7 +250,8 @@ class Snapshot:
             sharing = self._globals.find_sharing(finder, scan.named, keys)
             changed = self._globals.find_changed(scan.uses)
             if not self._has_initializer and self._globals.reserved & (changed | sharing):
-                return self._isolate(value, needs, scan)
+                self._globals.warn_of_shared_classes(scan.uses, changed)
+                return self._isolate(value, needs, scan, omitted=self._globals.reserved)
             if not carried:  # the value's own parts of these are copies, as an argument's are
                 ignored = sharing & self._globals.reserved
             if (wanted := changed | (sharing - ignored)) <= carried:
@@ -257,13 +263,13 @@ class Snapshot:
             parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
 
-    def _isolate(self, value: Any, needs: Needs, scan: _Scan) -> Parts:
-        """Pickle a value with a namespace of its own, which the methods of its classes use too."""
-        keys = self._globals.list_attributes(scan.uses)
+    def _isolate(self, value: Any, needs: Needs, scan: _Scan, omitted: set[Key]) -> Parts:
+        """Pickle a value with its own namespace and class attributes, except for some keys."""
+        keys = self._globals.list_attributes(scan.uses, omitted)
         while True:
             whole = self._globals.attach(keys, value)
             parts, scan = self._pickle(whole, needs, inline=keys, is_isolated=True)
-            if (used := self._globals.list_attributes(scan.uses)) <= keys:
+            if (used := self._globals.list_attributes(scan.uses, omitted)) <= keys:
                 return parts
             keys |= used
 

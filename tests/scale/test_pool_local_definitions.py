@@ -14,6 +14,7 @@ import pytest
 from dask_hosts import shared_host
 from test_pool_parts import create_graph, create_script
 
+from dsm_native._base import log
 from dsm_native.scale import HostsPool, script_state
 from dsm_native.scale.class_parts import CHECKS_MAX
 from dsm_native.scale.script_state import GROWTHS_MAX
@@ -44,6 +45,12 @@ def create_pool(hosts):
 def pool(create_pool):
     with create_pool() as opened:
         yield opened
+
+
+@pytest.fixture
+def first_warnings(caplog, monkeypatch):
+    monkeypatch.setattr(log, "_reported", {})
+    return caplog
 
 
 def run_script(statements):
@@ -269,10 +276,10 @@ def generate(task):
 """
 
 
-def test_mapped_function_and_an_item_each_see_their_own_version_of_a_global(pool, caplog):
+def test_mapped_function_and_an_item_each_see_their_own_version_of_a_global(pool, first_warnings):
     main = run_script(PENDING + "task = lambda: count()")
     assert list(pool.imap(main.run, main.generate(main.task))) == [("a", 1), ("b", 0)]
-    assert "has changed" not in caplog.text
+    assert "has changed" not in first_warnings.text
 
 
 def test_mapped_function_and_a_method_each_see_their_own_version_of_a_global(pool):
@@ -282,11 +289,11 @@ def test_mapped_function_and_a_method_each_see_their_own_version_of_a_global(poo
     assert pool.apply(main.Queue().count) == 1
 
 
-def test_item_keeps_the_mapped_functions_version_after_an_initializer(create_pool, caplog):
+def test_item_keeps_the_mapped_functions_version_after_an_initializer(create_pool, first_warnings):
     main = run_script(PENDING + "task = lambda: count()")
     with create_pool(int) as pool:
         assert list(pool.imap(main.run, main.generate(main.task))) == [("a", 2), ("b", 2)]
-    assert "'PENDING' has changed since the start of a map" in caplog.text
+    assert "'PENDING' has changed since the start of a map" in first_warnings.text
 
 
 GROWING = """
@@ -306,11 +313,33 @@ def test_definitions_see_additions_that_the_mapped_function_does_not(pool, facto
     assert list(pool.imap(main.run, main.generate())) == [(at, 0) for at in range(40)]
 
 
-@ENCODINGS
-def test_subclasses_see_additions_if_the_mapped_function_names_their_base(pool, padding):
+def test_small_items_see_additions_if_the_mapped_function_names_their_base(pool):
     main = run_script(GROWING + "def run(task): return isinstance(task, Base) and task()")
-    add_factory(main, "subclass", "TABLE[own]", padding)
+    add_factory(main, "subclass", "TABLE[own]")
     assert list(pool.imap(main.run, main.generate())) == list(range(40))
+
+
+def test_item_leaves_a_class_of_the_mapped_function_as_it_is(pool, first_warnings):
+    main = run_script(
+        PENDING + "Queue.calls = 0\ntask = lambda: (count(), Queue().count())\n"
+        "def run(item):\n Queue.calls += 1\n return Queue.calls, item[1]()"
+    )
+    assert list(pool.imap(main.run, main.generate(main.task))) == [(1, (1, 2)), (2, (0, 2))]
+    assert "'PENDING' has changed since the start of a map" in first_warnings.text
+
+
+@pytest.mark.parametrize("counter", ["CALLS", "Base.calls"])
+def test_class_table_with_its_own_namespace_keeps_the_changes_of_calls(pool, counter):
+    main = run_script(
+        "SCALE, CALLS = 1, 0\nclass Base:\n calls = 0\n def __call__(self):\n"
+        f"  global CALLS\n  {counter} += 1\n  return {counter} * SCALE\n"
+        "def run(task): return task(), SCALE\n"
+        "def generate():\n global SCALE\n SCALE = 2\n class Kind(Base): pass\n"
+        " for _ in range(3000): yield Kind()"
+    )
+    results = sorted(pool.imap(main.run, main.generate()))
+    assert results == [(2 * calls, 1) for calls in range(1, 3001)]
+    assert pool.apply(main.Base()) == 2
 
 
 def test_small_items_see_additions_after_an_initializer(create_pool):
