@@ -119,14 +119,7 @@ class BatchSender:
                 pickle.dumps(Deferred(decode, join_parts(parts)), 5), ()
             )
         self._task = Task(self.form, session.initializer, b"", stored, is_fresh, is_star, None)
-
-        def encode_classes(classes: list[Any]) -> bytes | None:
-            needs = Needs(session.engine)
-            parts = snapshot.split_table(classes, needs)
-            is_plain = len(parts) == 1 and not (needs.parcels or needs.handles)
-            return parts[0] if is_plain and len(parts[0]) < PARCEL_BYTES_MIN else None
-
-        self.pickler = ItemPickler(encode_classes, _check_for)  # its table only grows
+        self.pickler = ItemPickler(snapshot.encode_table, _check_for)  # its table only grows
         self._has_packed = False
 
     def pack(self, chunk: Any) -> Packed:

@@ -10,9 +10,9 @@ keep the changes of calls. It needs its own copies of those
 The pickle carries those globals and class attributes, and a node binds them only for the calls that
 use it. The mapped function must keep its own. If it uses one of them, the item or the class table
 gets a namespace of its own, with copies of all its globals and class attributes. There are two
-limits, and a warning names a change that an item misses because of them:
+limits. A warning names a change that an item misses because of the function.
 
-- An item leaves the classes that the function uses as they are.
+- An item leaves the classes of the function, and of such a table, as they are.
 - A namespace of its own would lack the initializer's globals, so a pool with one has none.
 """
 

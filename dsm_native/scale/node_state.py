@@ -46,6 +46,7 @@ CLASS = ""  # the name of the key whose value is the class itself
 ABSENT = object()  # the value of a key that does not exist
 NAMESAKES_MAX = 8  # classes of one name whose state is retained
 FUNCTIONS_MAX = 64  # whose closures are retained
+TABLES_MAX = 8  # whose own namespaces are retained
 LEASE_S = 60.0  # an engine may stop all its workers between two batches
 RENEWAL_S = 1.0  # between two of a host's questions to the scheduler
 UNLOADED = "_dsm_delivery"  # an exception's attribute: the delivery that could not be unpickled
@@ -160,8 +161,9 @@ class PoolState(Namespaces):
         self._owned_classes: set[type] = set()
         self._hooked = weakref.WeakValueDictionary[bytes, type]()  # by token; their hooks have run
         self._functions: dict[Any, Any] = {}  # the most recently used one is last
-        # The key of the latest class table, and a function that restores it, and lists it.
-        self._table: tuple[object, Callable[[], list[Any]]] = None, list
+        # For each class table, a function that restores its classes and returns it in a list.
+        self._table: tuple[object, Callable[[], list[Any]]] = None, list  # the latest, with its key
+        self._carrying_tables: dict[bytes, Callable[[], list[Any]]] = {}  # the latest is last
 
     def set_up(self, manifest: bytes, initializer: Stored) -> None:
         """Run the initializer. After a failure, the next batch runs it again."""
@@ -344,10 +346,21 @@ class PoolState(Namespaces):
         return known[1]
 
     def get_classes(self, table: bytes) -> list[Any]:
-        """Return a class table. The latest one is retained, with the state of its classes."""
-        if self._table[0] != (key := (table, self._pickled_manifest)):
-            self._table = key, self.load_function(lambda: [pickle.loads(table)].copy)
-        return [*self.unwrap(*self._table[1]())]
+        """Return a class table, which is retained with the state of its classes.
+
+        One that carries its globals refers to no delivery, so it outlasts the manifest.
+        """
+        key, tables = (table, self._pickled_manifest), self._carrying_tables
+        if (restore := tables.pop(table, None)) is None:
+            if self._table[0] != key:
+                self._table = key, self.load_function(lambda: [pickle.loads(table)].copy)
+            restore = self._table[1]
+        [classes] = restore()
+        if type(classes) is Carrier:
+            tables[table] = restore
+            if len(tables) > TABLES_MAX:
+                del tables[next(iter(tables))]
+        return [*self.unwrap(classes)]
 
     def reduce_result(self, value: Any, _by_value: Any) -> Any:
         """As a pickler extension, refer to the classes that the submitter has sent."""

@@ -131,7 +131,8 @@ class Snapshot:
         self._parts = ClassParts(state, self._inspector, is_lazy)
         self._globals = CarriedGlobals(state, self._inspector, is_lazy)
         self._growths = self._table_length = 0
-        self._is_table_isolated = False
+        # The class attributes that the table has, once it has its own namespace.
+        self._table_keys: set[Key] | None = None
         # Items tend to repeat. These two describe the latest ones, to spare a second pickle.
         self._latest: _Referring | None = None
         self._had_functions = False
@@ -155,12 +156,21 @@ class Snapshot:
         """Pickle an item or arguments, and deliver the globals that they use."""
         return self._attempt(self._split, value, needs)
 
-    def split_table(self, classes: list[Any], needs: Needs) -> Parts:
+    def encode_table(self, classes: list[Any]) -> bytes | None:
         """Pickle a class table, which may only grow. Only its new classes are checked.
 
-        Returns an empty list if the items have to carry their classes from now on.
+        Returns None if the items have to carry their classes from now on.
         """
-        return self._attempt(self._split_table, classes, needs)
+        needs, keys = Needs(self._state.engine), self._table_keys
+        try:
+            parts = self._attempt(self._split_table, classes, needs)
+            is_plain = len(parts) == 1 and not (needs.parcels or needs.handles)
+            if is_plain and len(parts[0]) < PARCEL_BYTES_MIN:
+                keys = self._table_keys
+                return bytes(parts[0])
+            return None
+        finally:
+            self._table_keys = keys  # those of the latest table that nodes get
 
     def _attempt(self, split: Callable[[Any, Needs], Parts], value: Any, needs: Needs) -> Parts:
         """Repeat if another thread resizes a container, as a loop over the results may."""
@@ -216,11 +226,11 @@ class Snapshot:
         # Small items carry nothing, so the manifest gets the input's changes.
         has_local = any(map(_is_local_class, scan.list_classes()))
         changed = self._globals.find_changed(scan.uses) if has_local else set()
-        if changed and not self._has_initializer:
-            self._is_table_isolated |= bool(changed & self._globals.list_private(scan.uses))
-        if self._is_table_isolated:
+        is_shared = changed and changed & self._globals.list_private(scan.uses)
+        if self._table_keys is not None or (is_shared and not self._has_initializer):
             self._table_length = len(classes)
-            return self._isolate(classes, needs, scan, omitted=set())
+            parts, self._table_keys = self._isolate(classes, needs, scan, omitted=set())
+            return parts
         if changed:
             if changed & self._parts.holders:
                 return []  # earlier classes would keep the parts of the old version
@@ -251,7 +261,8 @@ class Snapshot:
             changed = self._globals.find_changed(scan.uses)
             if not self._has_initializer and self._globals.reserved & (changed | sharing):
                 self._globals.warn_of_shared_classes(scan.uses, changed)
-                return self._isolate(value, needs, scan, omitted=self._globals.reserved)
+                omitted = self._globals.reserved.union(self._table_keys or ())
+                return self._isolate(value, needs, scan, omitted)[0]
             if not carried:  # the value's own parts of these are copies, as an argument's are
                 ignored = sharing & self._globals.reserved
             if (wanted := changed | (sharing - ignored)) <= carried:
@@ -263,14 +274,16 @@ class Snapshot:
             parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
 
-    def _isolate(self, value: Any, needs: Needs, scan: _Scan, omitted: set[Key]) -> Parts:
-        """Pickle a value with its own namespace and class attributes, except for some keys."""
+    def _isolate(
+        self, value: Any, needs: Needs, scan: _Scan, omitted: set[Key]
+    ) -> tuple[Parts, set[Key]]:
+        """Pickle a value with its own namespace and class attributes. Return the latter's keys."""
         keys = self._globals.list_attributes(scan.uses, omitted)
         while True:
             whole = self._globals.attach(keys, value)
             parts, scan = self._pickle(whole, needs, inline=keys, is_isolated=True)
             if (used := self._globals.list_attributes(scan.uses, omitted)) <= keys:
-                return parts
+                return parts, keys
             keys |= used
 
     def _pickle(

@@ -324,22 +324,40 @@ def test_item_leaves_a_class_of_the_mapped_function_as_it_is(pool, first_warning
         PENDING + "Queue.calls = 0\ntask = lambda: (count(), Queue().count())\n"
         "def run(item):\n Queue.calls += 1\n return Queue.calls, item[1]()"
     )
-    assert list(pool.imap(main.run, main.generate(main.task))) == [(1, (1, 2)), (2, (0, 2))]
+    calls, counts = zip(*pool.imap(main.run, main.generate(main.task)), strict=True)
+    assert (set(calls), counts) == ({1, 2}, ((1, 2), (0, 2)))  # batches run in any order
     assert "'PENDING' has changed since the start of a map" in first_warnings.text
 
 
-@pytest.mark.parametrize("counter", ["CALLS", "Base.calls"])
-def test_class_table_with_its_own_namespace_keeps_the_changes_of_calls(pool, counter):
-    main = run_script(
+def create_counting(counter, statements):
+    return run_script(
         "SCALE, CALLS = 1, 0\nclass Base:\n calls = 0\n def __call__(self):\n"
         f"  global CALLS\n  {counter} += 1\n  return {counter} * SCALE\n"
         "def run(task): return task(), SCALE\n"
-        "def generate():\n global SCALE\n SCALE = 2\n class Kind(Base): pass\n"
-        " for _ in range(3000): yield Kind()"
+        f"def generate():\n global SCALE\n SCALE = 2\n class Kind(Base): pass\n {statements}"
+    )
+
+
+@ENCODINGS
+@pytest.mark.parametrize("counter", ["CALLS", "Base.calls"])
+def test_class_table_with_its_own_namespace_keeps_the_changes_of_calls(pool, counter, padding):
+    main = create_counting(
+        counter,
+        f"for at in range(3000):\n  (task := Kind()).padding = bytes({padding} * (at % 100 == 9))"
+        "\n  yield task",
     )
     results = sorted(pool.imap(main.run, main.generate()))
     assert results == [(2 * calls, 1) for calls in range(1, 3001)]
     assert pool.apply(main.Base()) == 2
+
+
+def test_class_table_keeps_its_own_namespace_while_other_maps_run(pool):
+    main = create_counting("CALLS", "for _ in range(5): yield Kind()")
+    results = []
+    for result, _ in pool.imap(main.run, main.generate(), buffersize=1):
+        results.append(result)
+        assert pool.map(bool, [main.Box()]) == [True]
+    assert results == [2, 4, 6, 8, 10]
 
 
 def test_small_items_see_additions_after_an_initializer(create_pool):
