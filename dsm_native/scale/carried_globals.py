@@ -9,11 +9,12 @@ keep the changes of calls. It needs its own copies of those
 
 The pickle carries those globals and class attributes, and a node binds them only for the calls that
 use it. The mapped function must keep its own. If it uses one of them, the item or the class table
-gets a namespace of its own, with copies of all its globals and class attributes. There are two
-limits. A warning names a change that an item misses because of the function.
+is *isolated*: it gets a namespace of its own, with copies of all its globals and class attributes.
+An item can still miss a change in three cases. The first two log a warning.
 
-- An item leaves the classes of the function, and of such a table, as they are.
-- A namespace of its own would lack the initializer's globals, so a pool with one has none.
+- The pool has an initializer, whose globals such a namespace would lack. Nothing is isolated then.
+- The item uses the change through a class of the mapped function, which must stay as it is.
+- The item uses it through a class of an isolated table, which has the values of its last growth.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ class CarriedGlobals:
     def __init__(self, state: ScriptState, inspector: Inspector, is_lazy: bool) -> None:
         self._lock, self._inspector, self._is_lazy = state.lock, inspector, is_lazy
         self.reserved: set[Key] = set()
-        self._roots: list[Key] = []  # those of them to which its pickle refers
+        self._roots: list[Key] = []  # those to which the function's pickle refers directly
         self._changed: set[Key] = set()  # which need no further check
 
     def reserve(self) -> None:
         """Note that the keys so far are those of the function."""
         self.reserved, self._roots = set(self._inspector.placed), [*self._inspector.roots]
 
-    def list_private(self, uses: Uses) -> set[Key]:
+    def list_used_by_function(self, uses: Uses) -> set[Key]:
         """Return the keys that the function uses, other than through the classes of a pickle."""
         keys = self._inspector.list_reachable(uses.list_keys())
         return self._inspector.list_reachable(self._roots, {key for key in keys if key[1] == CLASS})

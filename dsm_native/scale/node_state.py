@@ -46,7 +46,7 @@ CLASS = ""  # the name of the key whose value is the class itself
 ABSENT = object()  # the value of a key that does not exist
 NAMESAKES_MAX = 8  # classes of one name whose state is retained
 FUNCTIONS_MAX = 64  # whose closures are retained
-TABLES_MAX = 8  # whose own namespaces are retained
+TABLES_MAX = 8  # isolated class tables that are retained, with their namespaces
 LEASE_S = 60.0  # an engine may stop all its workers between two batches
 RENEWAL_S = 1.0  # between two of a host's questions to the scheduler
 UNLOADED = "_dsm_delivery"  # an exception's attribute: the delivery that could not be unpickled
@@ -150,7 +150,7 @@ class PoolState(Namespaces):
     def __init__(self) -> None:
         super().__init__()
         self.is_set_up = self._has_initializer = False
-        # The values that those of carriers have replaced, in that order, and each carrier's own.
+        # A stack of the keys that carriers have bound, with the earlier value and `Carrier.values`.
         self.displaced: list[tuple[Key, Any, dict[Key, Any]]] = []
         self._held: dict[Key, tuple[int, _Loaded]] = {}  # the version, and the values with it
         self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
@@ -161,9 +161,9 @@ class PoolState(Namespaces):
         self._owned_classes: set[type] = set()
         self._hooked = weakref.WeakValueDictionary[bytes, type]()  # by token; their hooks have run
         self._functions: dict[Any, Any] = {}  # the most recently used one is last
-        # For each class table, a function that restores its classes and returns it in a list.
+        # A retained class table is a function that restores its classes, and returns `[table]`.
         self._table: tuple[object, Callable[[], list[Any]]] = None, list  # the latest, with its key
-        self._carrying_tables: dict[bytes, Callable[[], list[Any]]] = {}  # the latest is last
+        self._isolated_tables: dict[bytes, Callable[[], list[Any]]] = {}  # the latest is last
 
     def set_up(self, manifest: bytes, initializer: Stored) -> None:
         """Run the initializer. After a failure, the next batch runs it again."""
@@ -348,9 +348,9 @@ class PoolState(Namespaces):
     def get_classes(self, table: bytes) -> list[Any]:
         """Return a class table, which is retained with the state of its classes.
 
-        One that carries its globals refers to no delivery, so it outlasts the manifest.
+        An isolated one has its own globals, so it outlasts the manifest.
         """
-        key, tables = (table, self._pickled_manifest), self._carrying_tables
+        key, tables = (table, self._pickled_manifest), self._isolated_tables
         if (restore := tables.pop(table, None)) is None:
             if self._table[0] != key:
                 self._table = key, self.load_function(lambda: [pickle.loads(table)].copy)

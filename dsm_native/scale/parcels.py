@@ -45,7 +45,8 @@ from dsm_native.tasks import garbage
 from dsm_native.tasks.broadcasts import map_file, retain_value
 
 FILE_PREFIX = "dsm-parcel-"
-EXIT_S = LINGER_S = 1.0
+EXIT_S = 1.0  # the longest wait for withdrawals at exit
+LINGER_S = 1.0  # from a client's last withdrawal to the end of its thread
 
 # ---- in the submitter ----------------------------------------------------------------------------
 

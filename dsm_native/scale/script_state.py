@@ -207,6 +207,7 @@ class Snapshot:
         return self._pickle(value, needs, own.table)[0] if self._parts.sources else parts
 
     def _is_unchanged(self, latest: _Referring) -> bool:
+        """Return whether the latest item's classes still have the data that they had."""
         digest = latest.digest
         return digest is None or digest == digest_parts(self._find_parts(latest.classes)[1])
 
@@ -223,15 +224,13 @@ class Snapshot:
         finder, latest = PartFinder(has_identity), classes[self._table_length :]
         is_sent = any(kind in self._carried for kind in latest if isinstance(kind, type))
         parts, scan = self._pickle(latest, Needs(self._state.engine), finder)
-        # Small items carry nothing, so the manifest gets the input's changes.
         has_local = any(map(_is_local_class, scan.list_classes()))
         changed = self._globals.find_changed(scan.uses) if has_local else set()
-        is_shared = changed and changed & self._globals.list_private(scan.uses)
-        if self._table_keys is not None or (is_shared and not self._has_initializer):
+        is_contested = changed and changed & self._globals.list_used_by_function(scan.uses)
+        if self._table_keys is not None or (is_contested and not self._has_initializer):
             self._table_length = len(classes)
-            parts, self._table_keys = self._isolate(classes, needs, scan, omitted=set())
-            return parts
-        if changed:
+            return self._isolate_table(classes, needs)
+        if changed:  # small items carry nothing, so the manifest gets the input's changes
             if changed & self._parts.holders:
                 return []  # earlier classes would keep the parts of the old version
             self._add(scan.uses, is_update=True)
@@ -243,6 +242,18 @@ class Snapshot:
             self._add(Uses([], scan.classes))
         self._table_length = len(classes)
         return self._pickle(classes, needs, table)[0]
+
+    def _isolate_table(self, classes: list[Any], needs: Needs) -> Parts:
+        """Pickle a class table with its own namespace.
+
+        A node retains that namespace for equal pickles. The table therefore ends with the versions
+        of its globals, which differ once the script has replaced one by an equal object.
+        """
+        _, scan = self._pickle(classes, Needs(self._state.engine))
+        keys = self._inspector.list_reachable(scan.uses.list_keys()) & self._placed.keys()
+        versions = sorted(self._placed[key][0] for key in keys)
+        parts, self._table_keys = self._isolate([*classes, versions], needs, scan, omitted=set())
+        return parts
 
     def _find_parts(self, definitions: list[Any]) -> tuple[PartFinder, Parts]:
         """Return the parts of some definitions, and their pickle."""
@@ -260,7 +271,8 @@ class Snapshot:
             sharing = self._globals.find_sharing(finder, scan.named, keys)
             changed = self._globals.find_changed(scan.uses)
             if not self._has_initializer and self._globals.reserved & (changed | sharing):
-                self._globals.warn_of_shared_classes(scan.uses, changed)
+                if changed:
+                    self._globals.warn_of_shared_classes(self._find_local_uses(scan), changed)
                 omitted = self._globals.reserved.union(self._table_keys or ())
                 return self._isolate(value, needs, scan, omitted)[0]
             if not carried:  # the value's own parts of these are copies, as an argument's are
@@ -274,10 +286,18 @@ class Snapshot:
             parts, scan = self._pickle(whole, needs, finder := PartFinder(has_identity), carried)
         return parts
 
+    def _find_local_uses(self, scan: _Scan) -> Uses:
+        """Return what the local functions and classes of a pickle refer to."""
+        local = [*scan.functions, *filter(_is_local_class, scan.list_classes())]
+        return self._pickle(local, Needs(self._state.engine))[1].uses
+
     def _isolate(
         self, value: Any, needs: Needs, scan: _Scan, omitted: set[Key]
     ) -> tuple[Parts, set[Key]]:
-        """Pickle a value with its own namespace and class attributes. Return the latter's keys."""
+        """Pickle a value with its own namespace and class attributes, except for the `omitted`.
+
+        Returns the pickle, and the keys of the attributes in it.
+        """
         keys = self._globals.list_attributes(scan.uses, omitted)
         while True:
             whole = self._globals.attach(keys, value)

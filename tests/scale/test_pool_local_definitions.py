@@ -360,6 +360,29 @@ def test_class_table_keeps_its_own_namespace_while_other_maps_run(pool):
     assert results == [2, 4, 6, 8, 10]
 
 
+def test_class_table_with_its_own_namespace_gets_a_global_that_the_script_replaces(pool):
+    main = run_script(
+        "def create():\n class Kind:\n  def __call__(self): return LOG.append(STEP) or len(LOG)\n"
+        " return Kind()\ndef run(task): return task() + STEP\n"
+        "def generate(task):\n global STEP\n STEP = 1\n yield task\n STEP = 0"
+    )
+    main.STEP, task, results = 0, main.create(), []
+    for main.LOG in [[]] * 2 + [[]]:
+        results += pool.imap(main.run, main.generate(task))
+    assert results == [1, 2, 1]
+
+
+def test_change_that_no_local_definition_uses_logs_no_warning(pool, first_warnings, monkeypatch):
+    main = run_script(
+        "class Page:\n count = 0\n def __init__(self):\n"
+        "  Page.count += 1\n  self.number, self.default = Page.count, lambda: 0\n"
+        "def read(page): return isinstance(page, Page) and page.number"
+    )
+    monkeypatch.setitem(sys.modules, "__main__", main)  # or Page would count as a local class
+    assert list(pool.imap(main.read, (main.Page() for _ in range(3)))) == [1, 2, 3]
+    assert "has changed" not in first_warnings.text
+
+
 def test_small_items_see_additions_after_an_initializer(create_pool):
     main = run_script(GROWING + "def run(task): return task(), task() in TABLE.values()")
     add_factory(main, "subclass", "TABLE[own]")
