@@ -10,11 +10,11 @@ keep the changes of calls. It needs its own copies of those
 The pickle carries those globals and class attributes, and a node binds them only for the calls that
 use it. The mapped function must keep its own. If it uses one of them, the item or the class table
 is *isolated*: it gets a namespace of its own, with copies of all its globals and class attributes.
-An item can still miss a change in three cases. The first two log a warning.
+A local definition can still miss a change in three cases. The first two log a warning.
 
 - The pool has an initializer, whose globals such a namespace would lack. Nothing is isolated then.
-- The item uses the change through a class of the mapped function, which must stay as it is.
-- The item uses it through a class of an isolated table, which has the values of its last growth.
+- It uses the change through a class of the mapped function, which must stay as it is.
+- It is a class of an isolated table, which has the values of the table's last growth.
 """
 
 from __future__ import annotations

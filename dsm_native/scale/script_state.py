@@ -247,10 +247,12 @@ class Snapshot:
         """Pickle a class table with its own namespace.
 
         A node retains that namespace for equal pickles. The table therefore ends with the versions
-        of its globals, which differ once the script has replaced one by an equal object.
+        of its globals, which differ once the script has replaced one by an equal object. The
+        manifest has no version for the input's changes, so only their content counts.
         """
         _, scan = self._pickle(classes, Needs(self._state.engine))
         keys = self._inspector.list_reachable(scan.uses.list_keys()) & self._placed.keys()
+        keys -= self._globals.find_changed(scan.uses)
         versions = sorted(self._placed[key][0] for key in keys)
         parts, self._table_keys = self._isolate([*classes, versions], needs, scan, omitted=set())
         return parts
@@ -273,8 +275,7 @@ class Snapshot:
             if not self._has_initializer and self._globals.reserved & (changed | sharing):
                 if changed:
                     self._globals.warn_of_shared_classes(self._find_local_uses(scan), changed)
-                omitted = self._globals.reserved.union(self._table_keys or ())
-                return self._isolate(value, needs, scan, omitted)[0]
+                return self._isolate_item(value, needs, scan)
             if not carried:  # the value's own parts of these are copies, as an argument's are
                 ignored = sharing & self._globals.reserved
             if (wanted := changed | (sharing - ignored)) <= carried:
@@ -290,6 +291,21 @@ class Snapshot:
         """Return what the local functions and classes of a pickle refer to."""
         local = [*scan.functions, *filter(_is_local_class, scan.list_classes())]
         return self._pickle(local, Needs(self._state.engine))[1].uses
+
+    def _isolate_item(self, value: Any, needs: Needs, scan: _Scan) -> Parts:
+        """Pickle an item with its own namespace.
+
+        It uses the classes of an isolated table, unless it brings a subclass of one. An inherited
+        method would then miss the globals that the subclass's methods set.
+        """
+        omitted = self._globals.reserved
+        if borrowed := self._table_keys:
+            tokens = {token for token, _ in borrowed}
+            added = {token for token, _ in self._globals.list_attributes(scan.uses, borrowed)}
+            own = [*scan.classes, *(one for one in scan.uses.classes if name_class(one) in added)]
+            if not any(name_class(base) in tokens for kind in own for base in kind.__mro__):
+                omitted = omitted | borrowed
+        return self._isolate(value, needs, scan, omitted)[0]
 
     def _isolate(
         self, value: Any, needs: Needs, scan: _Scan, omitted: set[Key]

@@ -343,8 +343,8 @@ def create_counting(counter, statements):
 def test_class_table_with_its_own_namespace_keeps_the_changes_of_calls(pool, counter, padding):
     main = create_counting(
         counter,
-        f"for at in range(3000):\n  (task := Kind()).padding = bytes({padding} * (at % 100 == 9))"
-        "\n  yield task",
+        "for at in range(3000):\n  task = Kind()\n"
+        f"  if at % 100 == 9: task.padding = bytes({padding}), {padding} and Box()\n  yield task",
     )
     results = sorted(pool.imap(main.run, main.generate()))
     assert results == [(2 * calls, 1) for calls in range(1, 3001)]
@@ -370,6 +370,35 @@ def test_class_table_with_its_own_namespace_gets_a_global_that_the_script_replac
     for main.LOG in [[]] * 2 + [[]]:
         results += pool.imap(main.run, main.generate(task))
     assert results == [1, 2, 1]
+
+
+def test_class_table_keeps_its_own_namespace_if_the_input_reloads_equal_settings(pool):
+    main = run_script(
+        "CALLS, SETTINGS = [], {}\ndef run(task): return task(), len(SETTINGS)\n"
+        "def create():\n class Kind:\n"
+        "  def __call__(self): return CALLS.append(0) or len(CALLS) * SETTINGS['scale']\n"
+        " return Kind()\n"
+        "def generate(task):\n global SETTINGS\n SETTINGS = dict(scale=2)\n yield task"
+    )
+    task = main.create()
+    results = [next(pool.imap(main.run, main.generate(task)))[0] for _ in range(4)]
+    assert results == [2, 4, 6, 8]
+
+
+@pytest.mark.parametrize("growths", [0, GROWTHS_MAX], ids=["carried", "delivered"])
+def test_large_item_shares_its_globals_with_a_base_of_the_small_ones(pool, monkeypatch, growths):
+    monkeypatch.setattr(script_state, "GROWTHS_MAX", growths)
+    main = run_script(
+        "SCALE, SIZE = 1, None\ndef run(task): return SCALE and task()\n"
+        "class Base:\n def read(self): return SIZE * SCALE\n"
+        "def create(size):\n class Kind(Base):\n  def __call__(self):\n"
+        "   global SIZE\n   SIZE = len(self.padding)\n   return self.read()\n"
+        " (task := Kind()).padding = bytes(size)\n return task\n"
+        "def generate(sizes):\n global SCALE\n SCALE = 2\n yield from map(create, sizes)"
+    )
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    sizes = [1, 20_000, 2, 30_000]
+    assert list(pool.imap(main.run, main.generate(sizes))) == [2 * size for size in sizes]
 
 
 def test_change_that_no_local_definition_uses_logs_no_warning(pool, first_warnings, monkeypatch):
