@@ -63,18 +63,19 @@ def _date_change(path: str, links_left: int) -> int:
         status = os.lstat(path)
         if os.path.islink(path) and links_left:
             latest = _date_change(os.path.join(folder, os.readlink(path)), links_left - 1)
-        if not os.path.isdir(path) or os.path.islink(path) or _is_moved(status, folder):
+        if not os.path.isdir(path) or os.path.islink(path) or _is_moved(path, status):
             latest = max(latest, status.st_ctime_ns)
     return latest if folder == path else max(latest, _date_change(folder, links_left))
 
 
-def _is_moved(folder: os.stat_result, parent: str) -> bool:
+def _is_moved(path: str, folder: os.stat_result) -> bool:
     """A new entry changes both times of a directory, and a rename only that of its status.
 
     So do `chmod`, and the first write below a directory in a container's image. Unlike a rename,
-    they do not change the parent. OverlayFS renames no directory of the image.
+    they do not change the parent. OverlayFS renames no directory of the image, nor its root.
     """
-    if folder.st_ctime_ns <= folder.st_mtime_ns or is_on_overlay(parent):
+    parent = os.path.dirname(path)
+    if folder.st_ctime_ns <= folder.st_mtime_ns or is_on_overlay(path) or is_on_overlay(parent):
         return False
     return os.stat(parent).st_mtime_ns > folder.st_ctime_ns - _TICK_NS
 

@@ -117,6 +117,7 @@ def test_first_write_in_a_container_causes_no_second_build(tmp_path):
     prelude = (
         f"cd /dev/shm && mkdir up work root && mount -t overlay none root "
         f"-o lowerdir={tmp_path},upperdir=up,workdir=work && cd root && "
+        "touch -d '1 minute' /dev/shm && "  # the mount point's parent may change at any time
         '"$0" -B app/main.py && "$0" -B app/main.py && cd / && umount /dev/shm/root && '
         "chmod -R u+rwx /dev/shm/work && rm -r /dev/shm/* &&"
     )
