@@ -68,16 +68,16 @@ def _date_change(path: str, links_left: int) -> int:
     return latest if folder == path else max(latest, _date_change(folder, links_left))
 
 
-def _is_moved(path: str, folder: os.stat_result) -> bool:
+def _is_moved(path: str, status: os.stat_result) -> bool:
     """A new entry changes both times of a directory, and a rename only that of its status.
 
     So do `chmod`, and the first write below a directory in a container's image. Unlike a rename,
     they do not change the parent. OverlayFS renames no directory of the image, nor its root.
     """
     parent = os.path.dirname(path)
-    if folder.st_ctime_ns <= folder.st_mtime_ns or is_on_overlay(path) or is_on_overlay(parent):
+    if status.st_ctime_ns <= status.st_mtime_ns or is_on_overlay(path) or is_on_overlay(parent):
         return False
-    return os.stat(parent).st_mtime_ns > folder.st_ctime_ns - _TICK_NS
+    return os.stat(parent).st_mtime_ns > status.st_ctime_ns - _TICK_NS
 
 
 def _date_start() -> int:

@@ -13,8 +13,8 @@ is *isolated*: it gets a namespace of its own, with copies of all its globals an
 A local definition can still miss a change in three cases. The first two log a warning.
 
 - The pool has an initializer, whose globals such a namespace would lack. Nothing is isolated then.
-- It uses the change through a class of the mapped function, which must stay as it is.
-- It is a class of an isolated table, which has the values of the table's last growth.
+- The definition uses the change through a class of the mapped function, which must stay as it is.
+- The definition is a class of an isolated table. Only a new class updates that table's values.
 """
 
 from __future__ import annotations

@@ -348,7 +348,8 @@ class PoolState(Namespaces):
     def get_classes(self, table: bytes) -> list[Any]:
         """Return a class table, which is retained with the state of its classes.
 
-        An isolated one has its own globals, so it outlasts the manifest.
+        An isolated one has its own globals, so it outlasts the manifest. An equal pickle reuses
+        them, even if the script has replaced one by an equal object: a reset would drop all others.
         """
         key, tables = (table, self._pickled_manifest), self._isolated_tables
         if (restore := tables.pop(table, None)) is None:

@@ -229,7 +229,8 @@ class Snapshot:
         is_contested = changed and changed & self._globals.list_used_by_function(scan.uses)
         if self._table_keys is not None or (is_contested and not self._has_initializer):
             self._table_length = len(classes)
-            return self._isolate_table(classes, needs)
+            parts, self._table_keys = self._isolate(classes, needs, scan, omitted=set())
+            return parts
         if changed:  # small items carry nothing, so the manifest gets the input's changes
             if changed & self._parts.holders:
                 return []  # earlier classes would keep the parts of the old version
@@ -242,20 +243,6 @@ class Snapshot:
             self._add(Uses([], scan.classes))
         self._table_length = len(classes)
         return self._pickle(classes, needs, table)[0]
-
-    def _isolate_table(self, classes: list[Any], needs: Needs) -> Parts:
-        """Pickle a class table with its own namespace.
-
-        A node retains that namespace for equal pickles. The table therefore ends with the versions
-        of its globals, which differ once the script has replaced one by an equal object. The
-        manifest has no version for the input's changes, so only their content counts.
-        """
-        _, scan = self._pickle(classes, Needs(self._state.engine))
-        keys = self._inspector.list_reachable(scan.uses.list_keys()) & self._placed.keys()
-        keys -= self._globals.find_changed(scan.uses)
-        versions = sorted(self._placed[key][0] for key in keys)
-        parts, self._table_keys = self._isolate([*classes, versions], needs, scan, omitted=set())
-        return parts
 
     def _find_parts(self, definitions: list[Any]) -> tuple[PartFinder, Parts]:
         """Return the parts of some definitions, and their pickle."""

@@ -360,16 +360,17 @@ def test_class_table_keeps_its_own_namespace_while_other_maps_run(pool):
     assert results == [2, 4, 6, 8, 10]
 
 
-def test_class_table_with_its_own_namespace_gets_a_global_that_the_script_replaces(pool):
+def test_class_table_keeps_its_own_namespace_if_the_script_reloads_equal_settings(pool):
     main = run_script(
-        "def create():\n class Kind:\n  def __call__(self): return LOG.append(STEP) or len(LOG)\n"
-        " return Kind()\ndef run(task): return task() + STEP\n"
-        "def generate(task):\n global STEP\n STEP = 1\n yield task\n STEP = 0"
+        "CALLS = []\ndef run(task): return task(), STEP\ndef create():\n class Kind:\n"
+        "  def __call__(self): return CALLS.append(STEP) or len(CALLS) * SETTINGS['scale']\n"
+        " return Kind()\ndef generate(task):\n global STEP\n STEP = 1\n yield task"
     )
-    main.STEP, task, results = 0, main.create(), []
-    for main.LOG in [[]] * 2 + [[]]:
+    task, results = main.create(), []
+    for _ in range(3):
+        main.STEP, main.SETTINGS = 0, {"scale": 2}
         results += pool.imap(main.run, main.generate(task))
-    assert results == [1, 2, 1]
+    assert results == [(2, 0), (4, 0), (6, 0)]
 
 
 def test_class_table_keeps_its_own_namespace_if_the_input_reloads_equal_settings(pool):
