@@ -15,10 +15,10 @@ An interrupted `settle` can be repeated.
 from __future__ import annotations
 
 import contextlib
-import sys
 from _thread import get_ident as get_ident
 
 from dsm_native._native.forks import call_in_child
+from dsm_native._native.upstream import read_frames
 from dsm_native._typing import Any
 from dsm_native.exceptions import DSMError
 
@@ -39,7 +39,7 @@ def _adopt_orphans() -> None:
     """Take over the items of the threads that a task has started and that have exited."""
     thread = get_ident()
     others = {key: entry[0] for key, entry in held.copy().items() if entry[0] != thread}
-    if others and thread in (alive := set(sys._current_frames())):  # greenlets are not listed
+    if others and thread in (alive := set(read_frames())):  # greenlets are not listed
         for key, owner in others.items():
             if owner not in alive and (entry := held.pop(key, None)):
                 held[key] = thread, *entry[1:]

@@ -25,6 +25,7 @@ from __future__ import annotations
 import atexit
 import builtins
 import contextlib
+import gc
 import io
 import operator
 import os
@@ -183,6 +184,21 @@ def may_block_on_set(event: Any) -> bool:
     """Return whether the lock of a `threading.Event` is held. Unknown events count as held."""
     lock = getattr(getattr(event, "_cond", None), "_lock", None)
     return lock is None or bool(lock.locked())
+
+
+def read_frames() -> dict[int, FrameType]:
+    """Return the top frame of each thread.
+
+    Before 3.11.12, Python may collect garbage while it holds the lock of its list of threads. A
+    finalizer that starts a thread, or lets another start or exit, then deadlocks (gh-106883).
+    """
+    if sys.version_info[:3] >= (3, 11, 12) or not gc.isenabled():
+        return sys._current_frames()
+    try:
+        gc.disable()
+        return sys._current_frames()
+    finally:
+        gc.enable()
 
 
 def has_import_started(module: str) -> bool:

@@ -20,6 +20,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from dsm_native._native.tasks.object_graph import select_instances
+from dsm_native._native.upstream import read_frames
 from dsm_native.nodes import open_files
 from dsm_native.shipping import script
 from dsm_native.shipping.namespaces import GIVEN, SENT, Globals, Namespaces, globals_of
@@ -32,7 +33,7 @@ def _find_globals(found: list[Any]) -> list[Globals]:
     own = {id(one): one for one in scopes if SENT in one or GIVEN in one}
     if script.top_level is not None:
         own[id(script.top_level)] = script.top_level
-    for thread, top in sys._current_frames().items():
+    for thread, top in read_frames().items():
         for frame, _ in traceback.walk_stack(top) if thread != threading.get_ident() else ():
             own.pop(id(frame.f_globals), None)
     return [*own.values()]

@@ -168,7 +168,7 @@ def _is_shared_data(value: object) -> bool:
 
 def _find_top_frame(main: ModuleType) -> FrameType | None:
     """Return the frame of the script's top level. That of pdb has the same globals."""
-    frames, frame = [], sys._current_frames().get(threading.main_thread().ident or 0)
+    frames, frame = [], upstream.read_frames().get(threading.main_thread().ident or 0)
     while frame is not None:
         if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
             frames.append(frame)

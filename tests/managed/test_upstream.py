@@ -102,7 +102,7 @@ def find_private_uses(source):
 
 
 def test_no_other_module_imports_a_private_name():
-    documented = {"_thread", "os._exit", "sys._getframe", "sys._current_frames"}
+    documented = {"_thread", "os._exit", "sys._getframe"}
     documented.add("torch.utils.data._utils")  # the manual of `default_collate` names it
     allowed = {*documented, "asyncio._get_running_loop", *upstream.C_MODULES}
     assert set(find_private_uses("import queue as q\nq._Private.x")) == {"queue._Private"}
@@ -128,11 +128,41 @@ def test_every_private_attribute_of_another_package_is_listed():
     files = [*Path(dsm.__file__).parent.rglob("*.p[yx]*")]
     sources = [path.read_text() for path in files if path.suffix != ".pyc"]
     own_modules = {name for path in files for name in (path.stem, path.parent.name)}
-    documented = {"_asdict", "_current_frames", "_get_running_loop", "_getframe", "_make"}
+    documented = {"_asdict", "_get_running_loop", "_getframe", "_make"}
     documented |= {"_name_", "_value_"}  # of enums
     documented |= {"_utils", "_main__"}  # PyTorch's hook, and the end of both names of a script
     listed = set(re.findall(r"\w+", Path(upstream.__file__).read_text()))
     assert not find_foreign_names(sources) - own_modules - documented - listed
+
+
+COLLECTED_WHILE_READING = """
+import gc, threading
+from dsm_native._native import upstream
+finalized = []
+class Starter:
+    def __del__(self):  # as an unreferenced pool with running calls does
+        threading.Thread(target=int).start()
+        finalized.append(1)
+def read():
+    gc.enable()
+    return upstream.read_frames()
+for threshold in range(1, 9):
+    gc.collect()
+    gc.disable()
+    cycle = [Starter()]
+    cycle.append(cycle)
+    del cycle
+    gc.set_threshold(threshold)
+    assert threading.get_ident() in read() and gc.isenabled()
+gc.collect()
+gc.disable()
+upstream.read_frames()
+assert len(finalized) == 8 and not gc.isenabled()
+"""
+
+
+def test_reading_frames_survives_a_finalizer_that_starts_a_thread(tmp_path):
+    run(tmp_path, COLLECTED_WHILE_READING)
 
 
 CODEC_WITHOUT = """
