@@ -28,6 +28,7 @@ from dsm_native._native.tasks.part_tables import PartFinder
 from dsm_native.scale.messages import Deferred
 from dsm_native.scale.node_state import ABSENT, CLASS, Carrier, Key, bind_carried
 from dsm_native.scale.script_values import Inspector, ScriptState, Uses, reduce_function
+from dsm_native.shipping.sharing import is_mutable
 
 
 class CarriedGlobals:
@@ -92,6 +93,20 @@ class CarriedGlobals:
         """Return the keys of the attributes of all classes that a pickle uses, except for some."""
         keys = self._inspector.list_reachable(uses.list_keys())
         return {key for key in keys - omitted if isinstance(key[0], bytes) and key[1] != CLASS}
+
+    def shares_variable(self, uses: Uses, classes: set[Key]) -> bool:
+        """Return whether some classes and the rest of a pickle use a global that calls can change.
+
+        The input's changes do not count, because each namespace has its own version of those.
+        """
+        inspector = self._inspector
+        common = inspector.list_reachable(uses.list_keys(), classes) - self._changed
+        common &= inspector.list_reachable([*classes])
+        return any(
+            key in inspector.assigned or is_mutable(inspector.get_value(key))
+            for key in common
+            if isinstance(key[0], int)
+        )
 
     def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
         """Return a function, an item or a class table with the present values of some keys."""

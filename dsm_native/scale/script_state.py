@@ -43,6 +43,7 @@ from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
 from dsm_native.scale.node_state import (
+    CLASS,
     NAMESAKES_MAX,
     Key,
     Manifest,
@@ -282,15 +283,18 @@ class Snapshot:
     def _isolate_item(self, value: Any, needs: Needs, scan: _Scan) -> Parts:
         """Pickle an item with its own namespace.
 
-        It uses the classes of an isolated table, unless it brings a subclass of one. An inherited
-        method would then miss the globals that the subclass's methods set.
+        It uses the classes of an isolated table, which retain their state. It has its own copies
+        only if it brings a subclass that shares a variable with them, since an inherited method
+        would miss what the subclass's methods write.
         """
         omitted = self._globals.reserved
         if borrowed := self._table_keys:
             tokens = {token for token, _ in borrowed}
             added = {token for token, _ in self._globals.list_attributes(scan.uses, borrowed)}
             own = [*scan.classes, *(one for one in scan.uses.classes if name_class(one) in added)]
-            if not any(name_class(base) in tokens for kind in own for base in kind.__mro__):
+            has_subclass = any(name_class(base) in tokens for kind in own for base in kind.__mro__)
+            classes = {(token, CLASS) for token in tokens}
+            if not (has_subclass and self._globals.shares_variable(scan.uses, classes)):
                 omitted = omitted | borrowed
         return self._isolate(value, needs, scan, omitted)[0]
 

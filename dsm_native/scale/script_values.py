@@ -21,7 +21,7 @@ from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.node_state import ABSENT, CLASS, Key, find_class, name_class
 from dsm_native.scale.stored_values import ValueStore, digest_parts
-from dsm_native.shipping.namespaces import ORIGIN
+from dsm_native.shipping.namespaces import ORIGIN, globals_assigned_by
 from dsm_native.shipping.pickling import is_dispatcher, known_by_name
 from dsm_native.shipping.sharing import has_identity, is_mutable
 from dsm_native.shipping.tables import CONTAINERS
@@ -88,6 +88,7 @@ class Inspector:
         roots: Those of them to which its pickles refer directly.
         classes: Those of its manifest.
         namespaces: The globals of the functions so far, by origin.
+        assigned: The keys of the globals that those functions assign.
         checked: The keys whose entries are known to be current, with the `Uses` of their values.
             The caller clears it when the script may have run.
     """
@@ -98,6 +99,7 @@ class Inspector:
         self.roots: set[Key] = set()
         self.classes: set[type] = set()
         self.namespaces: dict[int, dict[str, Any]] = {}
+        self.assigned: set[Key] = set()
         self.checked: dict[Key, Uses] = {}
         self._bases: dict[Key, tuple[Content, Uses]] = {}  # measured once for each class
         self._used: dict[Key, list[Key]] = {}
@@ -113,6 +115,8 @@ class Inspector:
             used = reduction[2][1][1]["__globals__"]
             self.namespaces[origin_of(value.__globals__)] = value.__globals__
             uses.names.extend((value.__globals__, name) for name in used)
+            for name in globals_assigned_by(value.__code__) if used else ():
+                self.assigned.add(key_of(value.__globals__, name))
             used.clear()
             return reduction
         return None

@@ -230,6 +230,14 @@ def globals_of(code: CodeType) -> frozenset[str]:
     return frozenset(names).union(*inner)
 
 
+@lru_cache(maxsize=1024)
+def globals_assigned_by(code: CodeType) -> frozenset[str]:
+    """Return the global names that the code and its nested functions and classes assign."""
+    names = [step.argval for step in dis.get_instructions(code) if step.opname == "STORE_GLOBAL"]
+    inner = [globals_assigned_by(one) for one in code.co_consts if type(one) is CodeType]
+    return frozenset(names).union(*inner)
+
+
 def list_wrapped(function: Any) -> list[Any]:
     """Return the callable within this package's wrappers, after their types and settings."""
     if type(function) is partial or _wrapped(function) is None or not hasattr(function, "__dict__"):

@@ -387,19 +387,42 @@ def test_class_table_keeps_its_own_namespace_if_the_input_reloads_equal_settings
 
 
 @pytest.mark.parametrize("growths", [0, GROWTHS_MAX], ids=["carried", "delivered"])
-def test_large_item_shares_its_globals_with_a_base_of_the_small_ones(pool, monkeypatch, growths):
+@pytest.mark.parametrize(
+    ("write", "read"), [("global SIZE; SIZE", "SIZE"), ("SIZES[0]", "SIZES[0]")]
+)
+def test_large_item_shares_its_globals_with_a_base_of_the_small_ones(
+    pool, monkeypatch, growths, write, read
+):
     monkeypatch.setattr(script_state, "GROWTHS_MAX", growths)
     main = run_script(
-        "SCALE, SIZE = 1, None\ndef run(task): return SCALE and task()\n"
-        "class Base:\n def read(self): return SIZE * SCALE\n"
+        "SCALE, SIZE, SIZES = 1, None, [None]\ndef run(task): return SCALE and task()\n"
+        f"class Base:\n def read(self): return {read} * SCALE\n"
         "def create(size):\n class Kind(Base):\n  def __call__(self):\n"
-        "   global SIZE\n   SIZE = len(self.padding)\n   return self.read()\n"
+        f"   {write} = len(self.padding)\n   return self.read()\n"
         " (task := Kind()).padding = bytes(size)\n return task\n"
         "def generate(sizes):\n global SCALE\n SCALE = 2\n yield from map(create, sizes)"
     )
     monkeypatch.setitem(sys.modules, "__main__", main)
     sizes = [1, 20_000, 2, 30_000]
     assert list(pool.imap(main.run, main.generate(sizes))) == [2 * size for size in sizes]
+
+
+@pytest.mark.parametrize("growths", [0, GROWTHS_MAX], ids=["carried", "delivered"])
+def test_base_keeps_its_state_for_large_items_that_share_only_constants(pool, monkeypatch, growths):
+    monkeypatch.setattr(script_state, "GROWTHS_MAX", growths)
+    main = run_script(
+        "import math\nSETTINGS, STEP, CALLS = {'scale': 1}, 1, []\n"
+        "def run(task): return SETTINGS and task()\n"
+        "class Base:\n def count(self):\n"
+        "  return CALLS.append(STEP) or math.fsum(CALLS) * SETTINGS['scale']\n"
+        "def create(size):\n class Kind(Base):\n"
+        "  def __call__(self): return math.floor(self.count() * STEP * SETTINGS['scale'])\n"
+        " (task := Kind()).padding = bytes(size)\n return task\n"
+        "def generate(sizes):\n SETTINGS['scale'] = 2\n yield from map(create, sizes)"
+    )
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    results = pool.imap(main.run, main.generate([1, 20_000, 20_000, 20_000]))
+    assert sorted(results) == [4, 8, 12, 16]
 
 
 def test_change_that_no_local_definition_uses_logs_no_warning(pool, first_warnings, monkeypatch):
