@@ -194,11 +194,13 @@ def read_frames() -> dict[int, FrameType]:
     """
     if sys.version_info[:3] >= (3, 11, 12) or not gc.isenabled():
         return sys._current_frames()
-    try:
-        gc.disable()
-        return sys._current_frames()
-    finally:
+    steps: list[Callable[[], Any]] = [gc.disable, sys._current_frames, gc.enable]
+    try:  # no bytecode runs between the steps, so no other thread sees the pause or forks in it
+        frames: dict[int, FrameType] = [*map(operator.call, steps)][1]
+    except BaseException:
         gc.enable()
+        raise
+    return frames
 
 
 def has_import_started(module: str) -> bool:
