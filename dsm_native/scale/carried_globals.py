@@ -15,6 +15,9 @@ A local definition can still miss a change in three cases. The first two log a w
 - The pool has an initializer, whose globals such a namespace would lack. Nothing is isolated then.
 - The definition uses the change through a class of the mapped function, which must stay as it is.
 - The definition is a class of an isolated table. Only a new class updates that table's values.
+
+An isolated item uses the classes of an isolated table, although their globals are not its own.
+Copies of those classes would lose their state, such as a random generator, with each item.
 """
 
 from __future__ import annotations
@@ -28,7 +31,6 @@ from dsm_native._native.tasks.part_tables import PartFinder
 from dsm_native.scale.messages import Deferred
 from dsm_native.scale.node_state import ABSENT, CLASS, Carrier, Key, bind_carried
 from dsm_native.scale.script_values import Inspector, ScriptState, Uses, reduce_function
-from dsm_native.shipping.sharing import is_mutable
 
 
 class CarriedGlobals:
@@ -89,24 +91,22 @@ class CarriedGlobals:
         if missed := changed & self.reserved & self._inspector.list_reachable(classes):
             _warn_of_missed(missed)
 
+    def warn_of_two_copies(self, uses: Uses, table_keys: set[Key]) -> None:
+        """Warn if an isolated item and the table's classes use a global that a function assigns."""
+        inspector, classes = self._inspector, {(token, CLASS) for token, _ in table_keys}
+        assigned = inspector.assigned & inspector.list_reachable(uses.list_keys(), classes)
+        if assigned and (common := assigned & inspector.list_reachable([*classes])):
+            warn(
+                "an item's functions and the classes of earlier items have separate copies of the "
+                "global %r, and miss each other's assignments; change no global in the input of "
+                "imap(), and pass the new values in the items",
+                min(name for _, name in common), once="two copies of a global",
+            )  # fmt: skip
+
     def list_attributes(self, uses: Uses, omitted: set[Key]) -> set[Key]:
         """Return the keys of the attributes of all classes that a pickle uses, except for some."""
         keys = self._inspector.list_reachable(uses.list_keys())
         return {key for key in keys - omitted if isinstance(key[0], bytes) and key[1] != CLASS}
-
-    def shares_variable(self, uses: Uses, classes: set[Key]) -> bool:
-        """Return whether some classes and the rest of a pickle use a global that calls can change.
-
-        The input's changes do not count, because each namespace has its own version of those.
-        """
-        inspector = self._inspector
-        common = inspector.list_reachable(uses.list_keys(), classes) - self._changed
-        common &= inspector.list_reachable([*classes])
-        return any(
-            key in inspector.assigned or is_mutable(inspector.get_value(key))
-            for key in common
-            if isinstance(key[0], int)
-        )
 
     def attach(self, keys: Iterable[Key], part: Any) -> Carrier:
         """Return a function, an item or a class table with the present values of some keys."""

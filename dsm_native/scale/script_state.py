@@ -43,7 +43,6 @@ from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
 from dsm_native.scale.node_state import (
-    CLASS,
     NAMESAKES_MAX,
     Key,
     Manifest,
@@ -263,7 +262,10 @@ class Snapshot:
             if not self._has_initializer and self._globals.reserved & (changed | sharing):
                 if changed:
                     self._globals.warn_of_shared_classes(self._find_local_uses(scan), changed)
-                return self._isolate_item(value, needs, scan)
+                if self._table_keys:
+                    self._globals.warn_of_two_copies(scan.uses, self._table_keys)
+                omitted = self._globals.reserved.union(self._table_keys or ())
+                return self._isolate(value, needs, scan, omitted)[0]
             if not carried:  # the value's own parts of these are copies, as an argument's are
                 ignored = sharing & self._globals.reserved
             if (wanted := changed | (sharing - ignored)) <= carried:
@@ -279,24 +281,6 @@ class Snapshot:
         """Return what the local functions and classes of a pickle refer to."""
         local = [*scan.functions, *filter(_is_local_class, scan.list_classes())]
         return self._pickle(local, Needs(self._state.engine))[1].uses
-
-    def _isolate_item(self, value: Any, needs: Needs, scan: _Scan) -> Parts:
-        """Pickle an item with its own namespace.
-
-        It uses the classes of an isolated table, which retain their state. It has its own copies
-        only if it brings a subclass that shares a variable with them, since an inherited method
-        would miss what the subclass's methods write.
-        """
-        omitted = self._globals.reserved
-        if borrowed := self._table_keys:
-            tokens = {token for token, _ in borrowed}
-            added = {token for token, _ in self._globals.list_attributes(scan.uses, borrowed)}
-            own = [*scan.classes, *(one for one in scan.uses.classes if name_class(one) in added)]
-            has_subclass = any(name_class(base) in tokens for kind in own for base in kind.__mro__)
-            classes = {(token, CLASS) for token in tokens}
-            if not (has_subclass and self._globals.shares_variable(scan.uses, classes)):
-                omitted = omitted | borrowed
-        return self._isolate(value, needs, scan, omitted)[0]
 
     def _isolate(
         self, value: Any, needs: Needs, scan: _Scan, omitted: set[Key]

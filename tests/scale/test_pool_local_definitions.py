@@ -387,42 +387,42 @@ def test_class_table_keeps_its_own_namespace_if_the_input_reloads_equal_settings
 
 
 @pytest.mark.parametrize("growths", [0, GROWTHS_MAX], ids=["carried", "delivered"])
-@pytest.mark.parametrize(
-    ("write", "read"), [("global SIZE; SIZE", "SIZE"), ("SIZES[0]", "SIZES[0]")]
-)
-def test_large_item_shares_its_globals_with_a_base_of_the_small_ones(
-    pool, monkeypatch, growths, write, read
+def test_large_item_that_assigns_a_global_of_its_base_logs_a_warning(
+    pool, first_warnings, monkeypatch, growths
 ):
     monkeypatch.setattr(script_state, "GROWTHS_MAX", growths)
     main = run_script(
-        "SCALE, SIZE, SIZES = 1, None, [None]\ndef run(task): return SCALE and task()\n"
-        f"class Base:\n def read(self): return {read} * SCALE\n"
+        "SCALE, SIZE = 1, 0\ndef run(task): return SCALE and task()\n"
+        "class Base:\n def read(self): return SIZE * SCALE\n"
         "def create(size):\n class Kind(Base):\n  def __call__(self):\n"
-        f"   {write} = len(self.padding)\n   return self.read()\n"
+        "   global SIZE\n   SIZE = len(self.padding)\n   return self.read()\n"
         " (task := Kind()).padding = bytes(size)\n return task\n"
         "def generate(sizes):\n global SCALE\n SCALE = 2\n yield from map(create, sizes)"
     )
     monkeypatch.setitem(sys.modules, "__main__", main)
-    sizes = [1, 20_000, 2, 30_000]
-    assert list(pool.imap(main.run, main.generate(sizes))) == [2 * size for size in sizes]
+    list(pool.imap(main.run, main.generate([1, 20_000, 2, 30_000])))
+    assert first_warnings.text.count("separate copies of the global 'SIZE'") == 1
 
 
 @pytest.mark.parametrize("growths", [0, GROWTHS_MAX], ids=["carried", "delivered"])
-def test_base_keeps_its_state_for_large_items_that_share_only_constants(pool, monkeypatch, growths):
+def test_base_keeps_its_state_for_large_items_of_new_subclasses(
+    pool, first_warnings, monkeypatch, growths
+):
     monkeypatch.setattr(script_state, "GROWTHS_MAX", growths)
     main = run_script(
-        "import math\nSETTINGS, STEP, CALLS = {'scale': 1}, 1, []\n"
+        "SETTINGS, STEPS, CALLS = {'scale': 1}, [1], 0\n"
         "def run(task): return SETTINGS and task()\n"
-        "class Base:\n def count(self):\n"
-        "  return CALLS.append(STEP) or math.fsum(CALLS) * SETTINGS['scale']\n"
+        "class Base:\n def count(self):\n  global CALLS\n"
+        "  CALLS += STEPS[0]\n  return CALLS * SETTINGS['scale']\n"
         "def create(size):\n class Kind(Base):\n"
-        "  def __call__(self): return math.floor(self.count() * STEP * SETTINGS['scale'])\n"
+        "  def __call__(self): return self.count() * STEPS[0] * SETTINGS['scale']\n"
         " (task := Kind()).padding = bytes(size)\n return task\n"
         "def generate(sizes):\n SETTINGS['scale'] = 2\n yield from map(create, sizes)"
     )
     monkeypatch.setitem(sys.modules, "__main__", main)
     results = pool.imap(main.run, main.generate([1, 20_000, 20_000, 20_000]))
     assert sorted(results) == [4, 8, 12, 16]
+    assert "separate copies" not in first_warnings.text
 
 
 def test_change_that_no_local_definition_uses_logs_no_warning(pool, first_warnings, monkeypatch):
