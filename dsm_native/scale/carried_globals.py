@@ -14,7 +14,8 @@ A local definition can still miss a change in three cases. The first two log a w
 
 - The pool has an initializer, whose globals such a namespace would lack. Nothing is isolated then.
 - The definition uses the change through a class of the mapped function, which must stay as it is.
-- The definition is a class of an isolated table. Only a new class updates that table's values.
+- The definition is a class of a table. Only a new class updates that table's values. A local class
+  with globals of PARCEL_BYTES_MIN or more stays out of the table of a lazy map.
 
 An isolated item uses the classes of an isolated table, although their globals are not its own.
 Copies of those classes would lose their state, such as a random generator, with each item.
@@ -65,6 +66,11 @@ class CarriedGlobals:
             if self._changed
             else set()
         )
+
+    def count_bytes(self, uses: Uses) -> int:
+        """Return the pickled size of the manifest's values that a pickle refers to."""
+        with self._lock:
+            return self._inspector.count_bytes(uses.list_keys())
 
     def forget(self, keys: Iterable[Key]) -> None:
         """Note that the manifest gets the present values of some keys."""

@@ -143,6 +143,11 @@ class Inspector:
         """Return some keys of the manifest, and all that their values use, up to the `ends`."""
         return list_reachable(keys, lambda key: [] if key in ends else self._used.get(key, []))
 
+    def count_bytes(self, keys: list[Key]) -> int:
+        """Return the pickled size of some keys of the manifest, and of all that they use."""
+        entries = self._state.entries
+        return sum(entries[key].size for key in self.list_reachable(keys) if key in entries)
+
     def find_changed(self, uses: Uses, omitted: Container[Key]) -> set[Key]:
         """Return the keys that a pickle refers to, and whose value the manifest lacks."""
         changed, waiting, seen, classes = set(), [uses], set[Key](), set[type]()

@@ -386,12 +386,32 @@ def test_class_table_keeps_its_own_namespace_if_the_input_reloads_equal_settings
     assert results == [2, 4, 6, 8]
 
 
-@pytest.mark.parametrize("growths", [0, GROWTHS_MAX], ids=["carried", "delivered"])
+@pytest.fixture(params=[0, GROWTHS_MAX], ids=["carried", "delivered"])
+def run_main(request, monkeypatch):
+    """Runs a script as `__main__`, once for each way in which new classes reach a node."""
+    monkeypatch.setattr(script_state, "GROWTHS_MAX", request.param)
+
+    def run(statements):
+        monkeypatch.setitem(sys.modules, "__main__", main := run_script(statements))
+        return main
+
+    return run
+
+
+@pytest.mark.parametrize("item", ["create()()", "kind()"], ids=["new classes", "one class"])
+def test_small_items_see_each_change_of_a_large_global(pool, run_main, item):
+    main = run_main(
+        "MODEL = {'weights': bytes(200_000)}\n"
+        "def create():\n class Kind:\n  def __call__(self): return MODEL['step']\n return Kind\n"
+        f"def generate(kind):\n for MODEL['step'] in range(6): yield {item}"
+    )
+    assert list(pool.imap(call, main.generate(main.create()))) == list(range(6))
+
+
 def test_large_item_that_assigns_a_global_of_its_base_logs_a_warning(
-    pool, first_warnings, monkeypatch, growths
+    pool, first_warnings, run_main
 ):
-    monkeypatch.setattr(script_state, "GROWTHS_MAX", growths)
-    main = run_script(
+    main = run_main(
         "SCALE, SIZE = 1, 0\ndef run(task): return SCALE and task()\n"
         "class Base:\n def read(self): return SIZE * SCALE\n"
         "def create(size):\n class Kind(Base):\n  def __call__(self):\n"
@@ -399,17 +419,12 @@ def test_large_item_that_assigns_a_global_of_its_base_logs_a_warning(
         " (task := Kind()).padding = bytes(size)\n return task\n"
         "def generate(sizes):\n global SCALE\n SCALE = 2\n yield from map(create, sizes)"
     )
-    monkeypatch.setitem(sys.modules, "__main__", main)
     list(pool.imap(main.run, main.generate([1, 20_000, 2, 30_000])))
     assert first_warnings.text.count("separate copies of the global 'SIZE'") == 1
 
 
-@pytest.mark.parametrize("growths", [0, GROWTHS_MAX], ids=["carried", "delivered"])
-def test_base_keeps_its_state_for_large_items_of_new_subclasses(
-    pool, first_warnings, monkeypatch, growths
-):
-    monkeypatch.setattr(script_state, "GROWTHS_MAX", growths)
-    main = run_script(
+def test_base_keeps_its_state_for_large_items_of_new_subclasses(pool, first_warnings, run_main):
+    main = run_main(
         "SETTINGS, STEPS, CALLS = {'scale': 1}, [1], 0\n"
         "def run(task): return SETTINGS and task()\n"
         "class Base:\n def count(self):\n  global CALLS\n"
@@ -419,7 +434,6 @@ def test_base_keeps_its_state_for_large_items_of_new_subclasses(
         " (task := Kind()).padding = bytes(size)\n return task\n"
         "def generate(sizes):\n SETTINGS['scale'] = 2\n yield from map(create, sizes)"
     )
-    monkeypatch.setitem(sys.modules, "__main__", main)
     results = pool.imap(main.run, main.generate([1, 20_000, 20_000, 20_000]))
     assert sorted(results) == [4, 8, 12, 16]
     assert "separate copies" not in first_warnings.text
