@@ -29,7 +29,7 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._native.tasks.part_tables import PartFinder
-from dsm_native.scale.messages import Deferred
+from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
 from dsm_native.scale.node_state import ABSENT, CLASS, Carrier, Key, bind_carried
 from dsm_native.scale.script_values import Inspector, ScriptState, Uses, reduce_function
 
@@ -67,10 +67,10 @@ class CarriedGlobals:
             else set()
         )
 
-    def count_bytes(self, uses: Uses) -> int:
-        """Return the pickled size of the manifest's values that a pickle refers to."""
+    def are_large(self, uses: Uses, changed: set[Key]) -> bool:
+        """Return whether a lazy map's pickle refers to values too large for a class table."""
         with self._lock:
-            return self._inspector.count_bytes(uses.list_keys())
+            return self._is_lazy and self._inspector.count_bytes(uses, changed) >= PARCEL_BYTES_MIN
 
     def forget(self, keys: Iterable[Key]) -> None:
         """Note that the manifest gets the present values of some keys."""

@@ -143,10 +143,12 @@ class Inspector:
         """Return some keys of the manifest, and all that their values use, up to the `ends`."""
         return list_reachable(keys, lambda key: [] if key in ends else self._used.get(key, []))
 
-    def count_bytes(self, keys: list[Key]) -> int:
-        """Return the pickled size of some keys of the manifest, and of all that they use."""
-        entries = self._state.entries
-        return sum(entries[key].size for key in self.list_reachable(keys) if key in entries)
+    def count_bytes(self, uses: Uses, changed: set[Key]) -> int:
+        """Return the present pickled size of all that a pickle refers to."""
+        entries, unchanged = self._state.entries, self.list_reachable(uses.list_keys()) - changed
+        size = sum(entries[key].size for key in unchanged if key in entries)
+        values = {key: self.get_value(key) for key in changed if key[1] != CLASS}
+        return size + sum(self.measure(key, one)[0].size for key, one in values.items())
 
     def find_changed(self, uses: Uses, omitted: Container[Key]) -> set[Key]:
         """Return the keys that a pickle refers to, and whose value the manifest lacks."""

@@ -408,6 +408,15 @@ def test_small_items_see_each_change_of_a_large_global(pool, run_main, item):
     assert list(pool.imap(call, main.generate(main.create()))) == list(range(6))
 
 
+def test_global_that_becomes_large_changes_no_earlier_item(pool, run_main):
+    main = run_main(
+        "def create():\n class Kind:\n  def __call__(self): return len(DATA)\n return Kind()\n"
+        "def generate(sizes):\n global DATA\n for DATA in map(bytes, sizes): yield create()"
+    )
+    sizes = [1, 1, 1, 200_000, 300_000]
+    assert list(pool.imap(call, main.generate(sizes))) == sizes
+
+
 def test_large_item_that_assigns_a_global_of_its_base_logs_a_warning(
     pool, first_warnings, run_main
 ):
