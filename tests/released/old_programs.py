@@ -39,6 +39,9 @@ LOGGED = {
 }
 # Some pages exit without waiting for a task. The task ends as it always did, and that is logged.
 UNFINISHED_TASKS = re.compile(r"^cluster .*: \d+ unfinished tasks end with their .*\n", re.M)
+# If a program exits without closing its client, Dask may stop a worker before the scheduler learns
+# that a result was released. It then logs this line, also in programs that do not use this package.
+DASK_EXIT_RACE = re.compile(r"^.* Removing worker .* lose already computed task.*\n", re.M)
 STARTS_SERVERS = re.compile(r"^\s*(from|import) (dask|distributed|ray)\b", re.M)
 LOOPBACK = ('host="127.0.0.1"', 'dashboard_address="127.0.0.1:')
 
@@ -152,7 +155,7 @@ def test_released_page_prints_what_it_says(source, pattern, name, tmp_path):
             source = source.replace(ETCD_ADDRESS, members.address).replace("/shop", f"/{name}")
         (tmp_path / "program.py").write_text(source.replace('"shop"', f'"{name}"'))
         result = run_python(tmp_path, "program.py")
-    assert UNFINISHED_TASKS.sub("", result.stderr) == ""
+    assert DASK_EXIT_RACE.sub("", UNFINISHED_TASKS.sub("", result.stderr)) == ""
     assert re.fullmatch(pattern, result.stdout), result.stdout
     await_removal(name)
 
