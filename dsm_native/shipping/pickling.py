@@ -21,7 +21,7 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType
+from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, NewType
 from weakref import WeakKeyDictionary
 
@@ -370,6 +370,21 @@ class _ReportingInt:
         return int, (self._number,)
 
 
+# Most objects in the pickle of a definition only serve to rebuild it, and need no other reducer.
+_INNER_REDUCERS: dict[type, Callable[[Any], Any]] = {
+    **{kind: _DefinitionPickler.dispatch_table[kind] for kind in (CellType, CodeType)},
+    _ReportingInt: _ReportingInt.__reduce__,
+}
+_REBUILDING = "builtins", cloudpickle.Pickler.__module__, namespaces.__name__, __name__
+
+
+def _is_rebuilding(definition: Any) -> bool:
+    """Return whether one of those modules has a function or a class under its name."""
+    if (module := getattr(definition, "__module__", None)) not in _REBUILDING:
+        return False
+    return getattr(sys.modules.get(module), definition.__qualname__, None) is definition
+
+
 class _Pickler(_DefinitionPickler):
     """Also has the reducers of arrays, and those of `multiprocessing` for connections and sockets.
 
@@ -387,6 +402,10 @@ class _Pickler(_DefinitionPickler):
     unfinished: set[int]  # the identities of the classes whose attributes are being pickled
 
     def reducer_override(self, value: Any) -> Any:
+        if reducer := _INNER_REDUCERS.get(kind := type(value)):
+            return reducer(value)
+        if (kind is FunctionType or kind is type) and _is_rebuilding(value):
+            return NotImplemented
         if self.extension and (extended := self.extension(value, self._reduce_by_value)):
             return extended
         if self.views and (reference := self.views(value)) is not NotImplemented:

@@ -235,6 +235,15 @@ def test_lines_of_a_cell_are_known_where_it_was_run(shared):
     assert told in str(caught.value.__cause__)
 
 
+@pytest.mark.parametrize("module", ["builtins", "cloudpickle.cloudpickle"])
+def test_a_definition_that_only_claims_a_module_of_the_pickler_is_sent_by_value(shared, module):
+    """A class gets the module "builtins" from an `exec` whose globals have no name."""
+    source = "class range:\n    size = 3\ndef dumps(kind, other):\n    return kind.size, other\n"
+    names = {"__name__": module}
+    exec(source, names)
+    assert shared.submit(names["dumps"], names["range"], type(None)).result() == (3, type(None))
+
+
 def test_a_waiting_thread_wakes_if_the_collector_takes_its_result(shared, monkeypatch):
     shared.submit(abs, -1).result()
     pump = shared._get_scheduler()._result_pump
