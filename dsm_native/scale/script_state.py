@@ -204,7 +204,9 @@ class Snapshot:
             return self._add_globals(value, needs, self._pickle(value, needs), None)
         digest = digest_parts(pickled) if self._is_lazy and self._parts.sources else None
         self._latest = _Referring([*scan.classes], own, digest)
-        return self._pickle(value, needs, own.table)[0] if self._parts.sources else parts
+        if own.table.list_places() == (latest.parts.table.list_places() if latest else {}):
+            return parts  # it has the right references already
+        return self._pickle(value, needs, own.table)[0]
 
     def _is_unchanged(self, latest: _Referring) -> bool:
         """Return whether the latest item's classes still have the data that they had."""

@@ -125,6 +125,15 @@ cdef class PartTable:
             if (part := self.find(<size_t><void *>value)) != NULL:
                 part.place = EXCLUDED
 
+    def list_places(self):
+        """Return the places that it has, by address."""
+        cdef size_t at
+        places = {}
+        for at in range(self.count):
+            if self.parts[at].place >= FIRST_PLACE:
+                places[self.parts[at].address] = self.parts[at].place
+        return places
+
     def compare(self, PartTable other not None):
         """Describe the delivered parts of this table that the other one has too.
 
