@@ -67,10 +67,10 @@ class CarriedGlobals:
             else set()
         )
 
-    def are_large(self, uses: Uses, changed: set[Key]) -> bool:
+    def are_large(self, uses: Uses) -> bool:
         """Return whether a lazy map's pickle refers to values too large for a class table."""
         with self._lock:
-            return self._is_lazy and self._inspector.count_bytes(uses, changed) >= PARCEL_BYTES_MIN
+            return self._is_lazy and self._inspector.count_bytes(uses) >= PARCEL_BYTES_MIN
 
     def forget(self, keys: Iterable[Key]) -> None:
         """Note that the manifest gets the present values of some keys."""

@@ -228,7 +228,7 @@ class Snapshot:
         parts, scan = self._pickle(latest, Needs(self._state.engine), finder)
         has_local = any(map(_is_local_class, scan.list_classes()))
         changed = self._globals.find_changed(scan.uses) if has_local else set()
-        if has_local and self._globals.are_large(scan.uses, changed):
+        if has_local and self._globals.are_large(scan.uses):
             return []  # only items outside a table are each checked for the input's changes
         is_contested = changed and changed & self._globals.list_used_by_function(scan.uses)
         if self._table_keys is not None or (is_contested and not self._has_initializer):

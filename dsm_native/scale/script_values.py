@@ -143,12 +143,20 @@ class Inspector:
         """Return some keys of the manifest, and all that their values use, up to the `ends`."""
         return list_reachable(keys, lambda key: [] if key in ends else self._used.get(key, []))
 
-    def count_bytes(self, uses: Uses, changed: set[Key]) -> int:
+    def count_bytes(self, uses: Uses) -> int:
         """Return the present pickled size of all that a pickle refers to."""
-        entries, unchanged = self._state.entries, self.list_reachable(uses.list_keys()) - changed
-        size = sum(entries[key].size for key in unchanged if key in entries)
-        values = {key: self.get_value(key) for key in changed if key[1] != CLASS}
-        return size + sum(self.measure(key, one)[0].size for key, one in values.items())
+        entries, sizes = self._state.entries, dict[Key, int]()
+        waiting, classes = [uses], set[type]()
+        while waiting:
+            for key, value in self._list_values(waiting.pop(), classes, ()):
+                if key not in sizes:
+                    if key in self.checked and key in entries:
+                        sizes[key], used = entries[key].size, self.checked[key]
+                    else:
+                        content, used = self._measure_again(key, value)
+                        sizes[key] = content.size
+                    waiting.append(used)
+        return sum(sizes.values())
 
     def find_changed(self, uses: Uses, omitted: Container[Key]) -> set[Key]:
         """Return the keys that a pickle refers to, and whose value the manifest lacks."""

@@ -417,6 +417,15 @@ def test_global_that_becomes_large_changes_no_earlier_item(pool, run_main):
     assert list(pool.imap(call, main.generate(sizes))) == sizes
 
 
+def test_function_that_brings_a_large_global_changes_no_earlier_item(pool, run_main):
+    main = run_main(
+        "DATA = bytes(200_000)\ndef small(): return 1\ndef large(): return len(DATA)\n"
+        "def create():\n class Kind:\n  def __call__(self): return read()\n return Kind()\n"
+        "def generate():\n global read\n for read in [small] * 3 + [large] * 2: yield create()"
+    )
+    assert list(pool.imap(call, main.generate())) == [1] * 3 + [200_000] * 2
+
+
 def test_large_item_that_assigns_a_global_of_its_base_logs_a_warning(
     pool, first_warnings, run_main
 ):
