@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import pickle
 import threading
+import weakref
+from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any, cast
@@ -39,6 +41,7 @@ from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.item_types import check_for
 
 CHECK_S = 2.0  # between two checks that the scheduler still has the pool's key
+_ended: deque[str] = deque(maxlen=8)  # the keys of this process's latest ended pools
 
 
 class Session:
@@ -52,7 +55,7 @@ class Session:
         self.executor, self.engine, self.totals = executor, executor._engine, Totals()
         self._script, self._lock = ScriptState(self.engine), threading.RLock()
         self._key: Parcel | None = None
-        self._checked_at = 0.0
+        self._checked_at, self.ended = 0.0, tuple(_ended.copy())
         self.needs = Needs(self.engine)  # of the initializer
         self.initializer: tuple[bytes, Stored] | None = None
         if initializer is not None:
@@ -72,6 +75,7 @@ class Session:
                 self._checked_at = time.monotonic()
             if self._key is None:
                 self._key, self._checked_at = Parcel(self.engine, [b""], None), time.monotonic()
+                self._note_end = weakref.finalize(self._key, _ended.append, self._key.key)
             return self._key, self._script
 
     def close(self) -> None:
@@ -79,6 +83,7 @@ class Session:
         with self._lock:
             if self._key is not None:  # the traceback of a call's exception may refer to it
                 self._key.withdraw()
+                self._note_end()
             self._key, self._script = None, ScriptState(self.engine)
             self.needs = Needs(self.engine)
 
@@ -118,7 +123,9 @@ class BatchSender:
             stored = store.store_argument(parts, needs) or Stored(
                 pickle.dumps(Deferred(decode, join_parts(parts)), 5), ()
             )
-        self._task = Task(self.form, session.initializer, b"", stored, is_fresh, is_star, None)
+        self._task = Task(
+            self.form, session.initializer, b"", stored, is_fresh, is_star, None, session.ended
+        )
         self.pickler = ItemPickler(snapshot.encode_table, _check_for)  # its table only grows
         self._has_packed = False
 

@@ -68,6 +68,7 @@ class Task(NamedTuple):
         is_fresh: Whether each entry gets its own copy of the function.
         is_star: Whether each item holds the arguments of a call.
         classes: The pickled class table, or None.
+        ended: The keys of the submitter's latest pools that had ended before this one.
     """
 
     form: Form
@@ -77,6 +78,7 @@ class Task(NamedTuple):
     is_fresh: bool
     is_star: bool
     classes: bytes | None
+    ended: tuple[str, ...]
 
 
 # ---- on a node -----------------------------------------------------------------------------------
@@ -85,7 +87,7 @@ class Task(NamedTuple):
 def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
     """Run the entries of the `BatchRun` that this node has claimed."""
     form, record, items = task.form, open_record(meter), run.items
-    with use_state(form.pool) as state:
+    with use_state(form.pool, task.ended) as state:
         try:
             if task.initializer and not state.is_set_up:
                 state.set_up(*task.initializer)

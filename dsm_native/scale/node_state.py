@@ -5,8 +5,9 @@ value only when a manifest (script_state.py) names another version, so the chang
 The globals and classes that the initializer uses or sets are never replaced.
 
 The state lives as long as the pool's lease in the host's cluster. Each worker that has served the
-pool renews the lease, and deletes it when the pool has ended. Only the node's main thread runs a
-pool's calls.
+pool renews the lease, and deletes it when the pool has ended. That takes seconds, in which a loop
+may start many pools, so each one also names the submitter's latest ended pools. Only the node's
+main thread runs a pool's calls.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import os
 import pickle
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import partial
 from posix import urandom
 from typing import Any, NamedTuple
@@ -39,6 +40,7 @@ from dsm_native.shipping.namespaces import ORIGIN, SENT, Globals, Namespaces
 from dsm_native.shipping.pickling import number_of
 from dsm_native.shipping.script import MainModule
 from dsm_native.shipping.sharing import forget_types
+from dsm_native.tasks import garbage
 from dsm_native.tasks.outcomes import failure
 
 Key = tuple[int | bytes, str]  # the origin of a namespace or the token of a class, and a name
@@ -428,12 +430,15 @@ def create_hooked(token: bytes, create: Callable[..., type], *definition: Any) -
 
 _states: dict[str, PoolState] = {}
 _in_use: list[str] = []
+_uncollected: list[str] = []  # the pools whose states were dropped since the last collection
 _changing = declare_lock()
 
 
 @contextlib.contextmanager
-def use_state(pool: str) -> Iterator[PoolState]:
-    """Provide the state of a pool for one run of calls."""
+def use_state(pool: str, ended: Container[str]) -> Iterator[PoolState]:
+    """Provide the state of a pool for one run of calls. First free those of `ended` pools."""
+    if pool not in _states and _drop_states(ended.__contains__):
+        garbage.collect_if_grown()
     try:
         with _changing.get():
             _in_use.append(pool)
@@ -448,13 +453,26 @@ def use_state(pool: str) -> Iterator[PoolState]:
         _in_use.clear()
 
 
-def _check_lease(cluster: attached.ClusterLike, pool: str) -> bool:
+def _drop_states(has_ended: Callable[[str], bool]) -> bool:
+    """Return whether there were any. Their namespaces remain as reference cycles."""
     with _changing.get():
-        if pool in _in_use or _is_leased(cluster, pool):
-            return True
-        state = _states.pop(pool)
-    state.clear()
-    if isinstance(main := sys.modules["__main__"], MainModule):
+        pools = [pool for pool in _states if pool not in _in_use and has_ended(pool)]
+        states = [_states.pop(pool) for pool in pools]
+    for state in states:
+        state.clear()
+    if states and isinstance(main := sys.modules["__main__"], MainModule):
         main.forget()
-    gc.collect()
+    _uncollected.extend(pools)
+    return bool(pools)
+
+
+def _check_lease(cluster: attached.ClusterLike, pool: str) -> bool:
+    """One collection serves all ended pools, because it is slow once large libraries are loaded."""
+    if pool in _states and not _is_leased(cluster, pool):
+        _drop_states(lambda other: not _is_leased(cluster, other))
+    if pool in _states:
+        return True
+    if pool in _uncollected:
+        _uncollected.clear()
+        gc.collect()
     return False

@@ -37,8 +37,12 @@ def note_loaded(size: int) -> None:
     """Count an argument that is about to be loaded, and collect if memory has grown."""
     _Meter.loaded += size
     _Meter.was_busy = True
-    if _Meter.loaded < CHECKED_BYTES and _Meter.first:
-        return
+    if _Meter.loaded >= CHECKED_BYTES or not _Meter.first:
+        collect_if_grown()
+
+
+def collect_if_grown() -> None:
+    """Collect if memory has grown, unless the latest measurement is too recent."""
     if (start := time.monotonic()) < _Meter.next_at:
         return
     _free_heap_reader()  # its import must not count as the cost of a measurement

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import collections
+import gc
+import mmap
 import os
 import signal
 import sys
 import time
 import traceback
+import weakref
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -149,6 +153,42 @@ def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, scr
         assert len(log.read_text().split()) == 1
     eventually(lambda: not log.exists(), "the node frees the model")
     del unread
+
+
+@pytest.mark.parametrize("end", ["terminate", "del"])
+def test_loop_of_pools_leaves_no_state_of_earlier_ones(pool, create_pool, script, end):
+    def list_states():
+        return set(sys.modules["dsm_native.scale.node_state"]._states)
+
+    token, keys = pool.apply(script.predict), []
+    for _ in range(12):
+        step = create_pool()
+        present = step.apply(list_states)
+        assert present.isdisjoint(keys)
+        keys.append(step._session.open()[0].key)
+        assert keys[-1] in present
+        if end == "terminate":
+            step.terminate()
+        else:
+            key = weakref.ref(step._session.open()[0])
+            del step
+            eventually(lambda key=key: (gc.collect(), key() is None)[1], "the pool is freed")
+    assert pool.apply(script.predict) == token
+
+
+def test_loop_of_pools_retains_few_of_their_models(create_pool):
+    def load():
+        global model
+        model = np.ones(5_000_000)
+
+    def measure():
+        return len(model), int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+    sizes = []
+    for _ in range(20):
+        with create_pool(load) as pool:
+            sizes.append(pool.apply(measure)[1])
+    assert max(sizes) - sizes[0] < 4 * 40e6
 
 
 def test_function_that_an_initializer_installs_outlasts_the_pool(pool, create_pool, script):
