@@ -438,6 +438,7 @@ _changing = declare_lock()
 def use_state(pool: str, ended: Container[str]) -> Iterator[PoolState]:
     """Provide the state of a pool for one run of calls. First free those of `ended` pools."""
     if pool not in _states and _drop_states(ended.__contains__):
+        gc.collect(1)  # that is quick, and a short pool's objects are mostly young
         garbage.collect_if_grown()
     try:
         with _changing.get():
