@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from typing import Any, cast
 
 from dsm_native._base.log import warn
+from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native.exceptions import WorkerLostError
@@ -41,7 +42,8 @@ from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.item_types import check_for
 
 CHECK_S = 2.0  # between two checks that the scheduler still has the pool's key
-_ended: deque[str] = deque(maxlen=8)  # the keys of this process's latest ended pools
+# The keys of this process's latest ended pools. A forked child must not report its parent's.
+_ended = PerProcess(lambda: deque[str](maxlen=8))
 
 
 class Session:
@@ -55,7 +57,8 @@ class Session:
         self.executor, self.engine, self.totals = executor, executor._engine, Totals()
         self._script, self._lock = ScriptState(self.engine), threading.RLock()
         self._key: Parcel | None = None
-        self._checked_at, self.ended = 0.0, tuple(_ended.copy())
+        self._checked_at = 0.0
+        self.earlier_pools = tuple(_ended.get().copy())  # that have ended
         self.needs = Needs(self.engine)  # of the initializer
         self.initializer: tuple[bytes, Stored] | None = None
         if initializer is not None:
@@ -75,7 +78,8 @@ class Session:
                 self._checked_at = time.monotonic()
             if self._key is None:
                 self._key, self._checked_at = Parcel(self.engine, [b""], None), time.monotonic()
-                self._note_end = weakref.finalize(self._key, _ended.append, self._key.key)
+                self._note_end = weakref.finalize(self._key, _ended.get().append, self._key.key)
+                self._note_end.atexit = False  # an exit handler may still use the pool
             return self._key, self._script
 
     def close(self) -> None:
@@ -124,7 +128,14 @@ class BatchSender:
                 pickle.dumps(Deferred(decode, join_parts(parts)), 5), ()
             )
         self._task = Task(
-            self.form, session.initializer, b"", stored, is_fresh, is_star, None, session.ended
+            self.form,
+            session.initializer,
+            b"",
+            stored,
+            is_fresh,
+            is_star,
+            None,
+            session.earlier_pools,
         )
         self.pickler = ItemPickler(snapshot.encode_table, _check_for)  # its table only grows
         self._has_packed = False

@@ -7,6 +7,7 @@ import gc
 import mmap
 import os
 import signal
+import subprocess
 import sys
 import time
 import traceback
@@ -174,6 +175,31 @@ def test_loop_of_pools_leaves_no_state_of_earlier_ones(pool, create_pool, script
             del step
             eventually(lambda key=key: (gc.collect(), key() is None)[1], "the pool is freed")
     assert pool.apply(script.predict) == token
+
+
+def test_forked_child_that_drops_a_pool_leaves_its_state_alone(hosts):
+    program = f"""
+import gc, os, distributed
+from dsm_native.scale import HostsPool
+def create():
+    client = distributed.Client({hosts.client.scheduler.address!r}, set_as_default=False)
+    return HostsPool(client, cluster={hosts.names[0]!r}, nodes=1, linger=0)
+def count():
+    global CALLS
+    return (CALLS := CALLS + 1)
+CALLS, pool = 0, create()
+assert pool.apply(count) == 1
+if (child := os.fork()) == 0:
+    pool._session._note_end()  # as the collector does once nothing refers to the pool
+    os._exit(create().apply(int))
+assert os.waitpid(child, 0)[1] == 0
+print(pool.apply(count))
+pool.terminate()
+"""
+    result = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.stdout == "2\n", result.stderr
 
 
 def test_loop_of_pools_retains_few_of_their_models(create_pool):
