@@ -455,7 +455,7 @@ def use_state(pool: str, ended: Container[str]) -> Iterator[PoolState]:
 
 
 def _drop_states(has_ended: Callable[[str], bool]) -> bool:
-    """Return whether there were any. Their namespaces remain as reference cycles."""
+    """Drop the states of ended pools, and return whether there were any. Cycles remain."""
     with _changing.get():
         pools = [pool for pool in _states if pool not in _in_use and has_ended(pool)]
         states = [_states.pop(pool) for pool in pools]
@@ -468,7 +468,7 @@ def _drop_states(has_ended: Callable[[str], bool]) -> bool:
 
 
 def _check_lease(cluster: attached.ClusterLike, pool: str) -> bool:
-    """One collection serves all ended pools, because it is slow once large libraries are loaded."""
+    """Return whether the pool still has a state. One slow collection serves all ended pools."""
     if pool in _states and not _is_leased(cluster, pool):
         _drop_states(lambda other: not _is_leased(cluster, other))
     if pool in _states:

@@ -375,12 +375,12 @@ _INNER_REDUCERS: dict[type, Callable[[Any], Any]] = {
     **{kind: _DefinitionPickler.dispatch_table[kind] for kind in (CellType, CodeType)},
     _ReportingInt: _ReportingInt.__reduce__,
 }
-_REBUILDING = "builtins", cloudpickle.Pickler.__module__, namespaces.__name__, __name__
+_HELPER_MODULES = "builtins", cloudpickle.Pickler.__module__, namespaces.__name__, __name__
 
 
-def _is_rebuilding(definition: Any) -> bool:
-    """Return whether one of those modules has a function or a class under its name."""
-    if (module := getattr(definition, "__module__", None)) not in _REBUILDING:
+def _is_helper(definition: Any) -> bool:
+    """Return whether a function or class is built in or serves unpickling, and is importable."""
+    if (module := getattr(definition, "__module__", None)) not in _HELPER_MODULES:
         return False
     return getattr(sys.modules.get(module), definition.__qualname__, None) is definition
 
@@ -404,7 +404,7 @@ class _Pickler(_DefinitionPickler):
     def reducer_override(self, value: Any) -> Any:
         if reducer := _INNER_REDUCERS.get(kind := type(value)):
             return reducer(value)
-        if (kind is FunctionType or kind is type) and _is_rebuilding(value):
+        if (kind is FunctionType or kind is type) and _is_helper(value):
             return NotImplemented
         if self.extension and (extended := self.extension(value, self._reduce_by_value)):
             return extended
