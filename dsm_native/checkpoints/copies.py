@@ -14,7 +14,8 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.directory import valid_manifests
-from dsm_native.checkpoints.ownership import COPIES, pass_to_user, read_newest
+from dsm_native.checkpoints.file import give_file
+from dsm_native.checkpoints.ownership import COPIES, find_recipient, read_newest
 
 
 def _read_record(path: str) -> list[str]:
@@ -37,10 +38,12 @@ def record_copies(handle: Handle, paths: list[str]) -> None:
     for path in reversed(paths):  # after a kill, a copy is the likeliest to need its record
         record = [_identify_newest(path), *map(os.path.realpath, paths)]
         if _read_record(path) != record:
-            with contextlib.suppress(OSError):  # the next save tries again
-                with open(os.open(os.path.join(path, COPIES), flags, 0o600), "wb") as file:
-                    file.write(os.fsencode("\0".join(record)))
-                pass_to_user(handle, path)
+            with (
+                contextlib.suppress(OSError),  # the next save tries again
+                open(os.open(os.path.join(path, COPIES), flags, 0o600), "wb") as file,
+            ):
+                give_file(file.fileno(), find_recipient(handle, path))
+                file.write(os.fsencode("\0".join(record)))
 
 
 def is_inherited(handle: Handle, path: str, own: str) -> bool:

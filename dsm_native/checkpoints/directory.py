@@ -48,7 +48,7 @@ from dsm_native.checkpoints.checkpoint import (
     write_checkpoint,
 )
 from dsm_native.checkpoints.everything import INDEX, Summary, is_valid_summary
-from dsm_native.checkpoints.file import CheckpointFile, write_all
+from dsm_native.checkpoints.file import CheckpointFile, create_file, write_all
 from dsm_native.checkpoints.frames import (
     ARRAY,
     END,
@@ -397,9 +397,8 @@ def is_current(handle: Handle, cut: Cut, path: str, is_final: bool = False) -> b
     return saved is not None and is_unchanged(handle, cut, saved, is_final)
 
 
-def write_synced(path: str, data: bytes) -> None:
-    """Create a file and flush it to the disk."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+def write_synced(descriptor: int, data: bytes) -> None:
+    """Write to a file, flush it to the disk, and close it."""
     try:
         write_all(descriptor, data)
         os.fsync(descriptor)
@@ -407,10 +406,11 @@ def write_synced(path: str, data: bytes) -> None:
         os.close(descriptor)
 
 
-def commit(path: str, manifest: Manifest, has_everything: bool) -> None:
+def commit(path: str, manifest: Manifest, has_everything: bool, user: int = 0) -> None:
     """Write the manifest of a checkpoint whose files are on the disk."""
     final = os.path.join(path, f"{manifest.number:08d}.json")
-    write_synced(final + ".new", encode_manifest(manifest, has_everything))
+    data = encode_manifest(manifest, has_everything)
+    write_synced(create_file(final + ".new", user), data)
     os.rename(final + ".new", final)
     sync_directory(path)
 
@@ -492,9 +492,12 @@ def _refuse_newer_format(path: str) -> None:
 
 
 def write_generation(
-    handle: Handle, cut: Cut, path: str, full: bool, is_final: bool = False
+    handle: Handle, cut: Cut, path: str, full: bool, is_final: bool = False, user: int = 0
 ) -> tuple[Manifest, CheckpointReport]:
-    """Write and commit the next checkpoint, inside `writing`. No earlier one is removed."""
+    """Write and commit the next checkpoint, inside `writing`. No earlier one is removed.
+
+    Its files belong to `user` from the start, whose processes read them without the lock.
+    """
     _refuse_newer_format(path)
     cluster = f"{cut.identity[0]:016x}"
     has_everything = saves_everything(handle)
@@ -510,7 +513,7 @@ def write_generation(
         history, own = History(handle.stripes), set()
     number = 1 + max([number for number, _ in manifests(path)], default=0)
     name = f"{number:08d}.{'delta' if before else 'full'}"
-    file = CheckpointFile(os.path.join(path, name))
+    file = CheckpointFile(os.path.join(path, name), user)
     try:
         with _opening_extents(path, files if history else (), handle.stripes) as extents:
             written, state_offset, report = write_checkpoint(
@@ -527,7 +530,7 @@ def write_generation(
     sync_directory(path)
     entry = ChainFile(name, report.bytes, f"{written:016x}", state_offset)
     manifest = Manifest(number, cluster, handle.stripes, (*files, entry))
-    commit(path, manifest, has_everything)
+    commit(path, manifest, has_everything, user)
     if is_schedule_directory(handle.descriptor, path):
         write_latest(handle.descriptor, Latest(number, written, time.monotonic()))
     if history is not None:

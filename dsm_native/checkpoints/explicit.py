@@ -9,7 +9,12 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.checkpoint import CheckpointReport
 from dsm_native.checkpoints.directory import sweep, write_generation, writing
-from dsm_native.checkpoints.ownership import is_claimed_by_other, pass_to_user, read_claim
+from dsm_native.checkpoints.ownership import (
+    find_recipient,
+    is_claimed_by_other,
+    pass_to_user,
+    read_claim,
+)
 from dsm_native.checkpoints.pending import protect_pending
 from dsm_native.checkpoints.replacement import protect_backup
 from dsm_native.checkpoints.set_aside import sweep_own
@@ -21,11 +26,11 @@ def write_explicit(
     """Write a checkpoint, and spare the cluster that has claimed the directory."""
     started = time.perf_counter()
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
-        if read_claim(path):
+        if user := find_recipient(handle, path) if read_claim(path) else 0:
             finishing.callback(pass_to_user, handle, path)
         protect_pending(handle, path)
         protect_backup(handle, path)
-        manifest, report = write_generation(handle, cut, path, full)
+        manifest, report = write_generation(handle, cut, path, full, False, user)
         if is_claimed_by_other(handle.name, path):
             sweep_own(handle, path, manifest)
         else:

@@ -8,6 +8,7 @@ is not thread-safe.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -15,7 +16,23 @@ from typing import Any
 
 from dsm_native._native.checkpoints.frames import DISK_BLOCK_BYTES
 
-FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+
+
+def give_file(descriptor: int, user: int) -> None:
+    """Make `user` the owner of an open file. With 0, the owner stays."""
+    if user:
+        with contextlib.suppress(OSError):  # not every file system allows it
+            os.fchown(descriptor, user, -1)
+
+
+def create_file(path: str, user: int, flags: int = 0) -> int:
+    """Create a file for `user`. It replaces that of a killed writer, which may belong to root."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)
+    descriptor = os.open(path, FLAGS | flags, 0o600)
+    give_file(descriptor, user)
+    return descriptor
 
 
 def write_all(descriptor: int, buffer: Any) -> None:
@@ -28,15 +45,15 @@ def write_all(descriptor: int, buffer: Any) -> None:
 class CheckpointFile:
     """A new file that is open for writing. `direct` is true while it uses direct I/O."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, user: int = 0) -> None:
         self.direct = True
         try:
-            self._descriptor = os.open(path, FLAGS | os.O_DIRECT, 0o600)
+            self._descriptor = create_file(path, user, os.O_DIRECT)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
             self.direct = False
-            self._descriptor = os.open(path, FLAGS, 0o600)
+            self._descriptor = create_file(path, user)
 
     def write(self, buffer: Any) -> None:
         """Append the buffer to the file."""

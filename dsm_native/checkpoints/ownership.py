@@ -71,7 +71,7 @@ def claim(name: str, path: str, is_data_dir: bool) -> None:
     create_directory(path)
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
     with open(os.open(os.path.join(path, "lock"), flags, 0o600), "ab", 0) as file:
-        _give_files(path, user)
+        _give_files(path, user if _may_give() else 0)
         if not file.tell() and normalize_name(name):
             file.write(f"{normalize_name(name)}\n".encode())
 
@@ -137,12 +137,30 @@ def divert_if_superseded(handle: Handle, path: str) -> str:
     return chosen
 
 
-def pass_to_user(handle: Handle, path: str, target: str | None = None) -> None:
-    """Give root's checkpoints in `target` or `path` to the cluster's user, or to that of `path`."""
+def find_recipient(handle: Handle, path: str) -> int:
+    """Return the user that gets root's checkpoints: the cluster's, or that of `path`, or else 0."""
+    if not _may_give():
+        return 0
     user = _find_user(path) if read_claim(path) else 0
     with contextlib.suppress(DSMError, OSError):  # the cluster has stopped meanwhile
         user = os.fstat(handle.descriptor).st_uid or user
-    _give_files(target or path, user)
+    return user
+
+
+def pass_to_user(handle: Handle, path: str, target: str | None = None) -> None:
+    """Give root's checkpoints in `target` or `path` to the recipient for `path`."""
+    _give_files(target or path, find_recipient(handle, path))
+
+
+def create_for_user(handle: Handle, path: str, target: str) -> None:
+    """Create a directory for checkpoints of `path`, and give it away before it has any."""
+    create_directory(target)
+    pass_to_user(handle, path)  # with the parent of a set
+    pass_to_user(handle, path, target)
+
+
+def _may_give() -> bool:
+    return not os.geteuid() and files.may_chown()
 
 
 def _find_user(path: str) -> int:
@@ -163,7 +181,7 @@ def _has_cluster(user: int, name: str) -> bool:
 
 
 def _give_files(path: str, user: int) -> None:
-    if os.geteuid() or not user or not files.may_chown():
+    if not user:
         return
     with contextlib.suppress(OSError), contextlib.ExitStack() as opened:  # the user's saves warn
         folder = os.open(path, os.O_DIRECTORY)

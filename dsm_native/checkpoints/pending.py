@@ -24,7 +24,13 @@ from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints import directory
 from dsm_native.checkpoints.listing import is_empty, list_files
-from dsm_native.checkpoints.ownership import divert_if_superseded, pass_to_user, read_newest
+from dsm_native.checkpoints.ownership import (
+    create_for_user,
+    divert_if_superseded,
+    find_recipient,
+    pass_to_user,
+    read_newest,
+)
 from dsm_native.checkpoints.replacement import is_as_left, read_cluster
 from dsm_native.checkpoints.set_aside import has_unrestored
 from dsm_native.exceptions import CorruptError
@@ -47,7 +53,7 @@ def _identify(folder: str, name: str = "lock") -> bytes:
 def _write_label(pending: str, path: str, base: bytes, names: list[str]) -> None:
     status = os.stat(lock := os.path.join(pending, "lock"))
     label = base, _identify(path, *names[-1:]), _identify(pending)
-    directory.write_synced(lock, b" ".join(label))
+    directory.write_synced(os.open(lock, os.O_WRONLY | os.O_TRUNC), b" ".join(label))
     os.utime(lock, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
@@ -96,11 +102,13 @@ def save_pending(handle: Handle, path: str, timeout: float) -> bool:
     if not _is_own(pending, path):
         return False
     with directory.writing(handle, pending, timeout) as cut:
+        pass_to_user(handle, path, pending)
         try:
             protect_pending(handle, path)
             _link_base(pending, path)
             if not directory.is_current(handle, cut, pending, True):
-                directory.write_generation(handle, cut, pending, False, True)
+                user = find_recipient(handle, path)
+                directory.write_generation(handle, cut, pending, False, True, user)
                 directory.sweep(pending)
         finally:
             pass_to_user(handle, path, pending)
@@ -155,7 +163,7 @@ def protect_pending(handle: Handle, path: str) -> None:
     if state and _is_included(handle, path, state):
         return
     with contextlib.suppress(FileNotFoundError):  # a save has just removed them
-        directory.create_directory(target := f"{pending}-{os.stat(manifest).st_mtime_ns}")
+        create_for_user(handle, path, target := f"{pending}-{os.stat(manifest).st_mtime_ns}")
         for name in sorted(list_files(pending)):  # a kill leaves the newest manifest for a retry
             if not os.path.islink(file := os.path.join(pending, name)):
                 os.rename(file, os.path.join(target, name))

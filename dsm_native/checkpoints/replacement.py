@@ -28,7 +28,6 @@ from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.checkpoints.frames import FRAME_HEAD_BYTES, frame_head
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.directory import (
-    create_directory,
     is_current,
     read_manifest,
     sync_directory,
@@ -37,7 +36,7 @@ from dsm_native.checkpoints.directory import (
 from dsm_native.checkpoints.frames import FrameReader, begin_of
 from dsm_native.checkpoints.latest import Latest, is_schedule_directory, read_latest, write_latest
 from dsm_native.checkpoints.listing import is_empty, list_checkpoints, list_files
-from dsm_native.checkpoints.ownership import SET_ASIDE, read_newest
+from dsm_native.checkpoints.ownership import SET_ASIDE, create_for_user, find_recipient, read_newest
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.set_aside import has_unrestored, set_all_aside, set_strays_aside
 from dsm_native.exceptions import CorruptError
@@ -152,9 +151,10 @@ def fill_empty(handle: Handle, cut: Cut, path: str, is_final: bool) -> bool:
     """Inside `writing`, save to a vacant directory. Return False if a backup arrives first."""
     descriptor, draft = handle.descriptor, os.path.join(path, _DRAFT)
     shutil.rmtree(draft, ignore_errors=True)  # from a killed attempt
-    create_directory(draft)
+    create_for_user(handle, path, draft)
     try:
-        manifest, _ = write_generation(handle, cut, draft, True, is_final)
+        user = find_recipient(handle, path)
+        manifest, _ = write_generation(handle, cut, draft, True, is_final, user)
         if not is_vacant(descriptor, path):
             return False
         (entry,) = manifest.files
@@ -197,7 +197,7 @@ def choose_target(handle: Handle, cut: Cut, path: str, restores: bool) -> str:
                     "backup is being unpacked there, put that directory in its place",
                     path, handle.name, target,
                 )  # fmt: skip
-            create_directory(target)
+            create_for_user(handle, path, target)
             return target
     protect_backup(handle, path)
     return path

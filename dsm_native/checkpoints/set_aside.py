@@ -26,7 +26,6 @@ from dsm_native.checkpoints.directory import (
     GENERATIONS,
     MANIFEST,
     Manifest,
-    create_directory,
     manifests,
     read_header,
     read_manifest,
@@ -36,7 +35,14 @@ from dsm_native.checkpoints.directory import (
     valid_manifests,
 )
 from dsm_native.checkpoints.listing import list_files
-from dsm_native.checkpoints.ownership import SET_ASIDE, normalize_name, read_newest, read_writer
+from dsm_native.checkpoints.ownership import (
+    SET_ASIDE,
+    create_for_user,
+    normalize_name,
+    pass_to_user,
+    read_newest,
+    read_writer,
+)
 from dsm_native.exceptions import CorruptError, DSMError
 from dsm_native.sync.atomics import Counter
 
@@ -68,7 +74,7 @@ def is_from_same_data(handle: Handle, path: str) -> bool:
 def set_all_aside(handle: Handle, path: str) -> None:
     """Set aside the contents of a directory that was replaced while its cluster was in use."""
     names = list_files(path)
-    target = _move(path, _name_set(path, names), names)
+    target = _move(handle, path, _name_set(path, names), names)
     for name in filter(lambda name: (target / name).exists(), names):
         Path(path, name).unlink(missing_ok=True)
     warn(
@@ -84,7 +90,7 @@ def set_strays_aside(handle: Handle, path: str) -> None:
     if strays := find_strays(path):
         names = {entry.name for one in strays for entry in one.files}
         names.update(f"{one.number:08d}.json" for one in strays)
-        target = _move(path, strays[0].files[-1].file, names)
+        target = _move(handle, path, strays[0].files[-1].file, names)
         warn(
             "cluster %r does not use some checkpoints in %s, so they were moved to %s; if they "
             "are a backup to restore, stop the service and replace the whole directory",
@@ -120,7 +126,7 @@ def sweep_own(handle: Handle, path: str, newest: Manifest) -> None:
     foreign = _find_foreign(handle, path, newest)
     try:
         for cluster in list(foreign):
-            target = _move(path, cluster, foreign[cluster])
+            target = _move(handle, path, cluster, foreign[cluster])
             del foreign[cluster]
             warn(
                 "cluster %r found checkpoints in %s from which it was not restored, so they "
@@ -176,14 +182,15 @@ def _are_related(path: str, one: Manifest, other: Manifest) -> bool:
     return False
 
 
-def _move(path: str, cluster: str, names: set[str]) -> Path:
+def _move(handle: Handle, path: str, cluster: str, names: set[str]) -> Path:
     """Move manifests to a new set. Their files stay too, because other manifests may list them."""
     listings = sorted(filter(MANIFEST.fullmatch, names))
     target = Path(path, SET_ASIDE, f"{_order(max(names, key=_order))[0]:08d}-{cluster}")
-    create_directory(str(target))
+    create_for_user(handle, path, str(target))
     for name in [*names.difference(listings), *listings]:
         if Path(path, name).is_file():
             _link_or_copy(Path(path, name), target / name)
+    pass_to_user(handle, path, str(target))  # copies, unlike links, belong to the caller
     sync_directory(str(target))
     for name in listings:
         Path(path, name).unlink()

@@ -25,7 +25,7 @@ from dsm_native.checkpoints.directory import (
     write_generation,
     writing,
 )
-from dsm_native.checkpoints.ownership import divert_if_superseded, pass_to_user
+from dsm_native.checkpoints.ownership import divert_if_superseded, find_recipient, pass_to_user
 from dsm_native.checkpoints.pending import protect_pending, remove_pending
 from dsm_native.checkpoints.replacement import (
     choose_target,
@@ -71,15 +71,15 @@ def _try_to_save(
             if is_filled := fill_empty(handle, cut, path, final):
                 remove_pending(path)
             return is_filled
-        if (target := choose_target(handle, cut, path, restores)) != path:
-            finishing.callback(pass_to_user, handle, path := target)
+        user = find_recipient(handle, path)
+        path = choose_target(handle, cut, path, restores)
         with contextlib.suppress(CorruptError, OSError):
             last = next(valid_manifests(path), None)
             is_own = last is not None and last.cluster == f"{cut.identity[0]:016x}"
             if last and is_own and read_header(path, last)["monotonic"] > requested_at:
                 return True
         if not is_current(handle, cut, path, final):
-            manifest, _ = write_generation(handle, cut, path, False, final)
+            manifest, _ = write_generation(handle, cut, path, False, final, user)
             sweep_own(handle, path, manifest)
         remove_pending(path)
     return True

@@ -22,7 +22,12 @@ from dsm_native.checkpoints.chain import describe_time, opened
 from dsm_native.checkpoints.directory import Manifest, commit, locked, valid_manifests
 from dsm_native.checkpoints.latest import Latest, write_latest
 from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
-from dsm_native.checkpoints.ownership import is_claimed_by_other, normalize_name, pass_to_user
+from dsm_native.checkpoints.ownership import (
+    find_recipient,
+    is_claimed_by_other,
+    normalize_name,
+    pass_to_user,
+)
 from dsm_native.checkpoints.pending import find_pending, identify_base
 from dsm_native.checkpoints.request import SavingRequest
 from dsm_native.checkpoints.schedule import record_checkpoint
@@ -163,7 +168,7 @@ def _commit_found(handle: Handle, path: str, manifest: Manifest, has_everything:
     """Give a restored checkpoint its missing manifest, or the next save could overwrite it."""
     try:
         with locked(path, time.monotonic() + handle.lock_timeout):
-            commit(path, manifest, has_everything)
+            commit(path, manifest, has_everything, find_recipient(handle, path))
             pass_to_user(handle, path)
     except OSError as error:  # no save can write there either, and each reports it
         if error.errno not in (errno.EROFS, errno.EACCES):

@@ -24,10 +24,11 @@ def die_at(step, late):
             count += 1
             if count == step and not late:
                 os.kill(os.getpid(), signal.SIGKILL)
-            result = function(*arguments, **keywords)
-            if count == step:
-                os.kill(os.getpid(), signal.SIGKILL)
-            return result
+            try:
+                return function(*arguments, **keywords)
+            finally:  # a call that fails is a step too
+                if count == step:
+                    os.kill(os.getpid(), signal.SIGKILL)
 
         return call
 

@@ -39,3 +39,60 @@ with pytest.raises(dsm.UsageError, match="sudo -u"):
     eval(call % 0)
 subprocess.run([sys.executable, "-m", "dsm_native", "stop", "shop"], user=USER, check=True)
 """)
+
+
+@pytest.mark.parametrize("first_orders", [0, 1], ids=["empty", "saved"])
+def test_user_starts_and_saves_after_any_step_of_roots_save(first_orders):
+    run_as_root(f"""
+sys.path.append("{ROOT}/tests")
+from processes import eventually
+from dsm_native.checkpoints import timer
+folder = os.environ["TMPDIR"] + "/state"
+os.mkdir(folder)
+os.chown(folder, USER, USER)
+call = "dsm.open('shop', stripes=16, linger=0, checkpoint_interval=600, data_dir=%r)"
+
+def order_as_user(folder):
+    source = "import logging, dsm_native as dsm; logging.disable(); "  # a manifest may be missing
+    source += f"print({{call % folder}}.default.add('orders'))"
+    number = int(subprocess.check_output([sys.executable, "-c", source], user=USER))
+    eventually(lambda: USER not in dict(files()), "the user's cluster has ended")
+    return number
+
+def copy_before(function):
+    def wrapper(*arguments, **options):
+        copies.append(f"{{folder}}-{{len(copies)}}")
+        subprocess.run(["cp", "-a", folder, copies[-1]], check=True)
+        return function(*arguments, **options)
+    return wrapper
+
+for _ in range({first_orders}):
+    order_as_user(folder)
+copies, originals = [], {{name: getattr(os, name) for name in ("fchown", "fsync", "rename")}}
+with eval(call % folder) as cluster:
+    cluster["orders"] = 10
+    vars(os).update({{name: copy_before(one) for name, one in originals.items()}})
+    timer.save(cluster._handle, folder + "/shop", restores=True)
+    vars(os).update(originals)
+numbers = [order_as_user(copy) for copy in copies]
+assert numbers == sorted(numbers) and set(numbers) == {{{first_orders} + 1, 11}}, numbers
+assert [order_as_user(copy) - 1 for copy in copies] == numbers
+""")
+
+
+def test_user_gets_the_checkpoints_that_root_has_set_aside():
+    run_as_root("""
+import logging, pathlib
+logging.getLogger("dsm_native").addHandler(logging.NullHandler())
+folder = pathlib.Path(os.environ["TMPDIR"], "state")
+folder.mkdir()
+os.chown(folder, USER, USER)
+for restore in True, False:
+    with dsm.open(
+        "shop", stripes=16, linger=0, checkpoint_interval=600, checkpoint_path=folder,
+        restore=restore,
+    ) as cluster:
+        cluster["orders"] = 1
+assert list(folder.glob("set-aside/*/*.json"))
+assert {file.stat().st_uid for file in folder.rglob("*")} == {USER}
+""")
