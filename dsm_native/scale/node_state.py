@@ -19,8 +19,9 @@ import pickle
 import sys
 import weakref
 from collections.abc import Callable, Container, Iterator
-from functools import partial
+from functools import cache, partial
 from posix import urandom
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from dsm_native import attached
@@ -52,6 +53,7 @@ TABLES_MAX = 8  # isolated class tables that are retained, with their namespaces
 LEASE_S = 60.0  # an engine may stop all its workers between two batches
 RENEWAL_S = 1.0  # between two of a host's questions to the scheduler
 UNLOADED = "_dsm_delivery"  # an exception's attribute: the delivery that could not be unpickled
+CACHED = type(cache(int))
 _LEASES = "\0pool leases"
 
 
@@ -62,11 +64,13 @@ class Manifest(NamedTuple):
         places: The number of the delivery, the index in it, the key and its version.
         deliveries: The pickle of each delivery, the numbers of its parents, and its keys.
         modules: The special globals of each namespace.
+        caches: The version of the inputs of each cached function (stale_caches.py).
     """
 
     places: list[tuple[int, int, Key, int]]
     deliveries: dict[int, tuple[Stored, list[int], list[Key]]]
     modules: dict[int, Globals]
+    caches: dict[Key, int]
 
 
 class Carrier(NamedTuple):
@@ -99,6 +103,15 @@ def register_class(token: bytes, kind: type) -> type:
     """Record the token of a class that is being delivered."""
     _classes[token], _tokens[kind] = kind, token
     return kind
+
+
+def list_layers(value: Any) -> list[Any]:
+    """Return a decorated function and the functions within it. Other values have none."""
+    layers: list[Any] = []
+    while type(value) in (FunctionType, CACHED, staticmethod, classmethod) and value not in layers:
+        layers.append(value)
+        value = getattr(value, "__wrapped__", None)
+    return layers
 
 
 # ---- in a worker ---------------------------------------------------------------------------------
@@ -155,8 +168,9 @@ class PoolState(Namespaces):
         # A stack of the keys that carriers have bound, with the earlier value and `Carrier.values`.
         self.displaced: list[tuple[Key, Any, dict[Key, Any]]] = []
         self._held: dict[Key, tuple[int, _Loaded]] = {}  # the version, and the values with it
+        self._cache_versions: dict[Key, int] = {}
         self._loaded = weakref.WeakValueDictionary[int, _Loaded]()
-        self._manifest, self._pickled_manifest = Manifest([], {}, {}), b""
+        self._manifest, self._pickled_manifest = Manifest([], {}, {}, {}), b""
         self._sources: dict[int, _Loaded] = {}  # to which the manifest's pickles have referred
         self._definitions: list[Any] = []  # of the manifest, which `__main__` must have
         self._owned: set[Key] = set()
@@ -207,10 +221,21 @@ class PoolState(Namespaces):
                     self._bind(key, (delivery := self._load(number)).values[index])
                     self._held[key] = version, delivery
                 self._note_definition(key)
+            self._clear_stale_caches()
             self._forget_namesakes()
             self._pickled_manifest = pickled_manifest
         for definition in self._definitions:  # each worker of the engine has its own `__main__`
             definitions.arrive(definition.__qualname__, definition, number_of(definition))
+
+    def _clear_stale_caches(self) -> None:
+        for key, version in self._manifest.caches.items():
+            kind = None if isinstance(key[0], int) else find_class(key[0])
+            is_owned = key in self._owned or kind in self._owned_classes
+            if self._cache_versions.get(key, version) != version and not is_owned:
+                for layer in list_layers(self._get_bound(key)):
+                    if type(layer) is CACHED:
+                        layer.cache_clear()
+            self._cache_versions[key] = version
 
     def _load(self, number: int) -> _Loaded:
         """Return the values of a delivery. Its ancestors are loaded first, the oldest first."""
@@ -316,7 +341,9 @@ class PoolState(Namespaces):
             token = _tokens.get(kind)
             if count > NAMESAKES_MAX and token not in used and kind not in self._owned_classes:
                 del self.own_classes[kind]
-                self._held = {key: one for key, one in self._held.items() if key[0] != token}
+                for key in [key for key in self._held if key[0] == token]:
+                    del self._held[key]
+                    self._cache_versions.pop(key, None)
 
     def load(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """Decode a value whose functions use these namespaces. `decode` may call this again."""

@@ -43,6 +43,7 @@ from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
 from dsm_native.scale.node_state import (
+    CACHED,
     NAMESAKES_MAX,
     Key,
     Manifest,
@@ -62,6 +63,7 @@ from dsm_native.scale.script_values import (
     origin_of,
     reduce_function,
 )
+from dsm_native.scale.stale_caches import StaleCaches
 from dsm_native.scale.stored_values import digest_parts
 from dsm_native.shipping.namespaces import Globals
 from dsm_native.shipping.packing import Parts
@@ -70,7 +72,6 @@ from dsm_native.shipping.sharing import has_identity
 
 GROWTHS_MAX, ATTEMPTS_MAX = 16, 20
 CLASSES_MAX = 150  # that a table delivers instead of carrying them; each costs more than the last
-_CACHED = type(cache(int))
 
 
 class _Scan:
@@ -130,13 +131,14 @@ class Snapshot:
         self._carried = WeakKeyDictionary[type, bool]()  # by the items; whether each has hooks
         self._parts = ClassParts(state, self._inspector, is_lazy)
         self._globals = CarriedGlobals(state, self._inspector, is_lazy)
+        self._caches = StaleCaches(state.entries, self._inspector)
         self._growths = self._table_length = 0
         # The class attributes that the table has, once it has its own namespace.
         self._table_keys: set[Key] | None = None
         # Items tend to repeat. These two describe the latest ones, to spare a second pickle.
         self._latest: _Referring | None = None
         self._had_functions = False
-        self.encode_manifest = cache(partial(_encode_manifest, state.engine, {}, [], {}))
+        self.encode_manifest = cache(partial(_encode_manifest, state.engine, {}, [], {}, {}))
 
     def split_function(self, function: Any, needs: Needs) -> Parts:
         """Pickle the function, before any item."""
@@ -345,7 +347,7 @@ class Snapshot:
             if value in self._carried or is_definition(by_value(value)):
                 scan.classes[value] = by_value
             return None
-        if type(value) in (FunctionType, _CACHED):
+        if type(value) in (FunctionType, CACHED):
             place = _find_definition(value)
             if place and not is_pickled_by_value(str(place[0].get("__name__"))):
                 place = None
@@ -403,6 +405,7 @@ class Snapshot:
                 self._parts.replaced.add(key)
             self._placed[key] = entry.version, entry.delivery, entry.index
         self._classes |= found.classes
+        self._caches.add(found.values)
         self._forget_namesakes(found.classes)
         self._publish()
 
@@ -468,12 +471,17 @@ class Snapshot:
     def _publish(self) -> None:
         modules = {origin: _describe_module(one) for origin, one in self._namespaces.items()}
         placed, sources = self._placed.copy(), [*self._parts.sources]
-        encode = partial(_encode_manifest, self._state.engine, placed, sources, modules)
+        caches = self._caches.list_versions()
+        encode = partial(_encode_manifest, self._state.engine, placed, sources, modules, caches)
         self.encode_manifest, self._growths = cache(encode), self._growths + 1
 
 
 def _encode_manifest(
-    engine: Engine, placed: Placed, sources: list[Delivery], modules: dict[int, Globals]
+    engine: Engine,
+    placed: Placed,
+    sources: list[Delivery],
+    modules: dict[int, Globals],
+    caches: dict[Key, int],
 ) -> tuple[bytes, Needs]:
     deliveries = list_ancestry([*sources, *(one for _, one, _ in placed.values())])
     manifest = Manifest(
@@ -483,6 +491,7 @@ def _encode_manifest(
             for number, one in deliveries.items()
         },
         modules,
+        caches,
     )
     return pickle.dumps(manifest, 5), Needs(engine, *(one.needs for one in deliveries.values()))
 
