@@ -82,7 +82,7 @@ class Entry:
     Attributes:
         is_first: Whether this is the first version of its key.
         originals: The versions of the entries whose parts it has as copies.
-        input_versions: Those from which each function has first filled it (stale_caches.py).
+        input_versions: The first versions of the keys from which calls fill it (stale_caches.py).
     """
 
     def __init__(self, value: Any, content: Content, is_first: bool) -> None:
@@ -90,7 +90,7 @@ class Entry:
         self.digest, self.size = content.digest, content.size
         self.delivery: Delivery | None = None
         self.index, self.table, self.originals = 0, PartTable(), set[int]()
-        self.input_versions: dict[str, int] = {}
+        self.input_versions: dict[Key, int] = {}
         self.get_value: Callable[[], Any]
         try:
             self.get_value = weakref.ref(value)

@@ -64,13 +64,13 @@ class Manifest(NamedTuple):
         places: The number of the delivery, the index in it, the key and its version.
         deliveries: The pickle of each delivery, the numbers of its parents, and its keys.
         modules: The special globals of each namespace.
-        caches: The version of the inputs of each cached function (stale_caches.py).
+        caches: The keys that each cached function uses (stale_caches.py).
     """
 
     places: list[tuple[int, int, Key, int]]
     deliveries: dict[int, tuple[Stored, list[int], list[Key]]]
     modules: dict[int, Globals]
-    caches: dict[Key, int]
+    caches: dict[Key, list[Key]]
 
 
 class Carrier(NamedTuple):
@@ -108,6 +108,7 @@ def register_class(token: bytes, kind: type) -> type:
 def list_layers(value: Any) -> list[Any]:
     """Return a decorated function and the functions within it. Other values have none."""
     layers: list[Any] = []
+    value = value.fget if type(value) is property else value
     while type(value) in (FunctionType, CACHED, staticmethod, classmethod) and value not in layers:
         layers.append(value)
         value = getattr(value, "__wrapped__", None)
@@ -228,14 +229,21 @@ class PoolState(Namespaces):
             definitions.arrive(definition.__qualname__, definition, number_of(definition))
 
     def _clear_stale_caches(self) -> None:
-        for key, version in self._manifest.caches.items():
-            kind = None if isinstance(key[0], int) else find_class(key[0])
-            is_owned = key in self._owned or kind in self._owned_classes
-            if self._cache_versions.get(key, version) != version and not is_owned:
+        """Any change has a higher version than all before it, so the highest one shows it."""
+        for key, inputs in self._manifest.caches.items():
+            versions = [self._held[one][0] for one in inputs if not self._is_owned(one)]
+            version = max(versions, default=0)
+            if self._cache_versions.get(key, version) != version and not self._is_owned(key):
                 for layer in list_layers(self._get_bound(key)):
                     if type(layer) is CACHED:
                         layer.cache_clear()
             self._cache_versions[key] = version
+
+    def _is_owned(self, key: Key) -> bool:
+        owner = key[0]
+        if isinstance(owner, int):
+            return key in self._owned
+        return find_class(owner) in self._owned_classes
 
     def _load(self, number: int) -> _Loaded:
         """Return the values of a delivery. Its ancestors are loaded first, the oldest first."""

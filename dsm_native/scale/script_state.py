@@ -57,6 +57,7 @@ from dsm_native.scale.script_values import (
     Inspector,
     ScriptState,
     Uses,
+    find_definition,
     is_definition,
     key_of,
     key_of_class,
@@ -131,7 +132,7 @@ class Snapshot:
         self._carried = WeakKeyDictionary[type, bool]()  # by the items; whether each has hooks
         self._parts = ClassParts(state, self._inspector, is_lazy)
         self._globals = CarriedGlobals(state, self._inspector, is_lazy)
-        self._caches = StaleCaches(state.entries, self._inspector)
+        self._caches = StaleCaches(state.entries, self._inspector, not has_initializer)
         self._growths = self._table_length = 0
         # The class attributes that the table has, once it has its own namespace.
         self._table_keys: set[Key] | None = None
@@ -348,9 +349,7 @@ class Snapshot:
                 scan.classes[value] = by_value
             return None
         if type(value) in (FunctionType, CACHED):
-            place = _find_definition(value)
-            if place and not is_pickled_by_value(str(place[0].get("__name__"))):
-                place = None
+            place = find_definition(value)
         elif type(value) is object:
             place = next((one for one in self._list_globals() if one[0][one[1]] is value), None)
         if place is not None and key_of(*place) not in scan.inline:
@@ -471,7 +470,7 @@ class Snapshot:
     def _publish(self) -> None:
         modules = {origin: _describe_module(one) for origin, one in self._namespaces.items()}
         placed, sources = self._placed.copy(), [*self._parts.sources]
-        caches = self._caches.list_versions()
+        caches = self._caches.list_inputs()
         encode = partial(_encode_manifest, self._state.engine, placed, sources, modules, caches)
         self.encode_manifest, self._growths = cache(encode), self._growths + 1
 
@@ -481,7 +480,7 @@ def _encode_manifest(
     placed: Placed,
     sources: list[Delivery],
     modules: dict[int, Globals],
-    caches: dict[Key, int],
+    caches: dict[Key, list[Key]],
 ) -> tuple[bytes, Needs]:
     deliveries = list_ancestry([*sources, *(one for _, one, _ in placed.values())])
     manifest = Manifest(
@@ -521,14 +520,3 @@ def _is_local(definition: Any, namespace: Mapping[str, Any]) -> bool:
 def _describe_module(namespace: Mapping[str, Any]) -> dict[str, Any]:
     names = "__package__", "__name__", "__path__", "__file__"
     return {name: namespace[name] for name in names if name in namespace}
-
-
-def _find_definition(function: Any) -> tuple[dict[str, Any], str] | None:
-    """Return the globals and the name of a top-level function, which may be decorated."""
-    name, inner, seen = getattr(function, "__qualname__", ""), function, set()
-    while inner is not None and id(inner) not in seen:
-        seen.add(id(inner))
-        if type(inner) is FunctionType and inner.__globals__.get(name) is function:
-            return inner.__globals__, name
-        inner = getattr(inner, "__dict__", {}).get("__wrapped__")
-    return None

@@ -19,10 +19,10 @@ from dsm_native._native.tasks.part_tables import PartFinder, PartTable
 from dsm_native.scale.deliveries import Content, Entry, Placed, list_ancestry, list_reachable
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
-from dsm_native.scale.node_state import ABSENT, CLASS, Key, find_class, name_class
+from dsm_native.scale.node_state import ABSENT, CACHED, CLASS, Key, find_class, name_class
 from dsm_native.scale.stored_values import ValueStore, digest_parts
 from dsm_native.shipping.namespaces import ORIGIN, globals_assigned_by
-from dsm_native.shipping.pickling import is_dispatcher, known_by_name
+from dsm_native.shipping.pickling import is_dispatcher, is_pickled_by_value, known_by_name
 from dsm_native.shipping.sharing import has_identity, is_mutable
 from dsm_native.shipping.tables import CONTAINERS
 from dsm_native.shipping.unchanged import Memo
@@ -111,6 +111,9 @@ class Inspector:
             if value in uses.classes or value in self.classes or is_definition(by_value(value)):
                 uses.classes[value] = by_value
                 return find_class, (name_class(value),)
+        elif type(value) is CACHED:
+            if place := find_definition(value):  # nodes find its cache by that key
+                uses.names.append(place)
         elif reduction := reduce_function(value, by_value):
             used = reduction[2][1][1]["__globals__"]
             self.namespaces[origin_of(value.__globals__)] = value.__globals__
@@ -292,6 +295,18 @@ def origin_of(namespace: Mapping[str, Any]) -> int:
 def key_of(namespace: Mapping[str, Any], name: str) -> tuple[int, str]:
     """Return the key of a global."""
     return origin_of(namespace), name
+
+
+def find_definition(function: Any) -> tuple[dict[str, Any], str] | None:
+    """Return the globals and the name of a script's top-level function, which may be decorated."""
+    name, inner, seen = getattr(function, "__qualname__", ""), function, set()
+    while inner is not None and id(inner) not in seen:
+        seen.add(id(inner))
+        if type(inner) is FunctionType and inner.__globals__.get(name) is function:
+            is_script = is_pickled_by_value(str(inner.__globals__.get("__name__")))
+            return (inner.__globals__, name) if is_script else None
+        inner = getattr(inner, "__dict__", {}).get("__wrapped__")
+    return None
 
 
 def is_definition(reduction: Any) -> bool:

@@ -3,34 +3,41 @@
 A node retains what its calls have stored. The script's own cache is empty all along, so a sweep
 that clears it, or assigns None again, changes nothing that the pool could observe.
 
-- A cache of `functools` holds only results, so nodes clear it when its inputs change.
-- A global that a function tests and then fills causes a warning. Resetting it alone could break an
-  invariant with the other globals, and resetting all would restart random generators.
+- A cache of `functools` can be filled again, so nodes clear it when its inputs change.
+- Any other cache stays. Resetting it alone could break an invariant with the other globals, and
+  resetting all would restart random generators. Only the plainest forms cause a warning, because
+  correct programs must get none: a number, string or path has changed, and a statement like
+  `if model is None: model = load(NAME)` or `if key not in MEMO: MEMO[key] = ...` reads it.
 """
 
 from __future__ import annotations
 
 import dis
-from collections.abc import Iterable
+import os
+from collections.abc import Container
 from functools import lru_cache
+from numbers import Number
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
 from dsm_native.scale.deliveries import Entry
-from dsm_native.scale.node_state import CACHED, Key, list_layers
+from dsm_native.scale.node_state import CACHED, CLASS, Key, list_layers
 from dsm_native.scale.script_values import Inspector, key_of, origin_of
+from dsm_native.shipping.namespaces import globals_of
 
-_SIZED = dict, list, set, tuple, str
+_SETTINGS = Number, str, bytes, os.PathLike
+_STATEMENT_ENDS = "POP_TOP", "RAISE_VARARGS", "RETURN_VALUE", "STORE_GLOBAL", "STORE_SUBSCR"
+_WITHIN_TEST = "COPY", "EXTENDED_ARG", "TO_BOOL"  # between a global and the branch that tests it
 
 
 class _Fill(NamedTuple):
-    """The globals of a statement like `if model is None: model = load(NAME)`.
+    """The names of the globals in a function that tests a cache and then writes it.
 
     Attributes:
-        cache: The global that it tests and then writes.
-        earlier: Those that the function has read up to the test, which may thus notice a change.
-        inputs: Those that it reads in the conditional part.
+        earlier: Those that the function reads before the write's statements. It may compare them
+            with the cache, or use them in its key.
+        inputs: Those that the written value is computed from.
     """
 
     cache: str
@@ -39,81 +46,81 @@ class _Fill(NamedTuple):
 
 
 class StaleCaches:
-    """The caches of one call or map. The caller holds the lock of the `ScriptState`."""
+    """The caches of one call or map. The caller holds the lock of the `ScriptState`.
 
-    def __init__(self, entries: dict[Key, Entry], inspector: Inspector) -> None:
-        self._entries, self._inspector, self._cached = entries, inspector, set[Key]()
+    With an initializer there is no warning, because the script's changes may not apply to a node.
+    """
+
+    def __init__(self, entries: dict[Key, Entry], inspector: Inspector, warns: bool) -> None:
+        self._entries, self._inspector, self._warns = entries, inspector, warns
+        self._cached: set[Key] = set()
 
     def add(self, values: dict[Key, Any]) -> None:
         """Check the functions among the manifest's new values."""
-        namespaces = self._inspector.namespaces  # those of libraries are absent
         for key, value in values.items():
             for layer in list_layers(value):
                 if type(layer) is CACHED:
                     self._cached.add(key)
-                elif type(layer) is FunctionType and origin_of(layer.__globals__) in namespaces:
+                elif self._warns and self._is_script_function(layer):
                     for fill in _find_fills(layer.__code__):
                         self._warn_if_stale(layer, fill)
 
-    def list_versions(self) -> dict[Key, int]:
-        """Return the newest version among the inputs of each function with a `functools` cache."""
-        reach = self._inspector.list_reachable
-        return {key: self._find_newest(reach([key]) - {key})[0] for key in self._cached}
+    def list_inputs(self) -> dict[Key, list[Key]]:
+        """Return the keys that each function with a `functools` cache uses."""
+        return {key: [*self._reach([key]) - {key}] for key in self._cached}
 
-    def _find_newest(self, keys: Iterable[Key]) -> tuple[int, str]:
-        """Return a version and its name. Any change has a higher version than all before it."""
-        placed = self._inspector.placed
-        return max(((placed[key][0], key[1]) for key in keys if key in placed), default=(0, ""))
+    def _reach(self, keys: list[Key], ends: Container[Key] = ()) -> set[Key]:
+        return self._inspector.list_reachable(keys, ends) & self._inspector.placed.keys()
+
+    def _is_script_function(self, value: Any) -> bool:
+        namespaces = self._inspector.namespaces
+        return type(value) is FunctionType and origin_of(value.__globals__) in namespaces
 
     def _warn_if_stale(self, function: FunctionType, fill: _Fill) -> None:
-        namespace, reach = function.__globals__, self._inspector.list_reachable
-        entry = self._entries.get(cache := key_of(namespace, fill.cache))
-        if entry is None or not _is_empty(namespace.get(fill.cache)):
+        namespace, placed = function.__globals__, self._inspector.placed
+        entry = self._entries.get(key_of(namespace, fill.cache))
+        value = namespace.get(fill.cache)
+        if entry is None or not (value is None or (isinstance(value, dict) and not value)):
             return
-        inputs = reach([key_of(namespace, name) for name in fill.inputs])
-        inputs -= reach([cache, *(key_of(namespace, name) for name in fill.earlier)])
-        version, name = self._find_newest(inputs)
-        if version > entry.input_versions.setdefault(function.__qualname__, version):
-            warn(
-                "%r has changed, but the nodes of the HostsPool retain the global %r that %s() has "
-                "filled from it, even if the script empties that; fill it in a function with "
-                "functools.cache, or start a new pool",
-                name, fill.cache, function.__qualname__, once="stale cache on nodes",
-            )  # fmt: skip
-
-
-def _is_empty(value: Any) -> bool:
-    return value is None or value is False or (isinstance(value, _SIZED) and not value)
+        classes = {key for key in placed if key[1] == CLASS}  # the fill may not run their methods
+        inputs = self._reach([key_of(namespace, name) for name in fill.inputs], classes)
+        inputs -= self._reach([key_of(namespace, name) for name in fill.earlier])
+        for key in sorted(inputs, key=repr):
+            version = placed[key][0]
+            has_changed = entry.input_versions.setdefault(key, version) != version
+            if has_changed and isinstance(self._inspector.get_value(key), _SETTINGS):
+                warn(
+                    "%r has changed, but the nodes of the HostsPool keep the value that %s() has "
+                    "stored in the global %r; resetting that global in the script has no effect, "
+                    "so replace it by a function with functools.cache, or start a new pool",
+                    key[1], function.__qualname__, fill.cache, once=("stale cache", fill.cache),
+                )  # fmt: skip
 
 
 @lru_cache(maxsize=1024)
 def _find_fills(code: CodeType) -> list[_Fill]:
-    """Return a `_Fill` for each global that the code reads, then branches, and then writes."""
-    reads: list[tuple[int, str]] = []
-    writes: list[tuple[int, str]] = []
-    branches: list[tuple[int, int]] = []  # the offset and the target
-    read_lines: dict[int | None, list[str]] = {}
-    branch_lines: dict[int, int | None] = {}
-    for step in dis.get_instructions(code):
-        line = step.positions.lineno if step.positions else None
-        if step.opname == "LOAD_GLOBAL":
-            reads.append((step.offset, step.argval))
-            read_lines.setdefault(line, []).append(step.argval)
-        elif step.opname == "STORE_GLOBAL":
-            writes.append((step.offset, step.argval))
-        elif step.opname == "STORE_SUBSCR" and line in read_lines:
-            writes.append((step.offset, read_lines[line][-1]))
-        elif "JUMP" in step.opname and "_IF_" in step.opname:
-            branches.append((step.offset, step.argval))
-            branch_lines[step.offset] = line
+    """Return the first write to each global that a branch has tested, or to an item of one."""
     fills: dict[str, _Fill] = {}
-    for write, cache in writes:
-        read = next((offset for offset, name in reads if name == cache), write)
-        tests = [branch for branch in branches if read < branch[0] < write]
-        if tests and cache not in fills:
-            line = branch_lines[tests[0][0]]  # a condition with `or` has several branches
-            start, target = max(test for test in tests if branch_lines[test[0]] == line)
-            earlier = [name for offset, name in reads if offset < start]
-            inputs = [name for offset, name in reads if start < offset < max(write, target)]
-            fills[cache] = _Fill(cache, earlier, inputs)
+    earlier: list[str] = []
+    recent: list[str] = []  # since the last branch, or statement that assigns no local variable
+    tested, loaded = set[str](), ""  # `loaded` is a global on top of the stack
+    for step in dis.get_instructions(code):
+        name, cache = step.opname, ""
+        is_branch = "JUMP" in name and "_IF_" in name
+        if name == "LOAD_GLOBAL":
+            recent.append(step.argval)
+        elif type(step.argval) is CodeType:  # a comprehension or a lambda
+            recent += globals_of(step.argval)
+        elif is_branch:
+            tested.add(loaded)
+        elif name == "STORE_GLOBAL" and step.argval in tested:
+            cache = step.argval
+        elif name == "STORE_SUBSCR" and tested and recent and recent[-1] in earlier:
+            cache = recent[-1]
+        if cache:
+            fills.setdefault(cache, _Fill(cache, earlier, recent))
+        if is_branch or name in _STATEMENT_ENDS:
+            earlier, recent = earlier + recent, []
+        if name not in _WITHIN_TEST:
+            loaded = step.argval if name == "LOAD_GLOBAL" else ""
     return [*fills.values()]

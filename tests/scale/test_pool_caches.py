@@ -16,8 +16,12 @@ HEAD = """
 import functools, os
 import numpy as np
 
-NAME, STEP, model, tokenizer, loaded, MEMO, READY = "a", 0, None, None, None, {}, False
-rng = np.random.default_rng(0)
+NAME, STEP, model, loaded, MEMO, READY = "a", 0, None, None, {}, False
+CONFIG, rng = {"path": "weights"}, np.random.default_rng(0)
+
+class Net:
+    def forward(self):
+        return NAME
 
 def load():
     return NAME
@@ -51,6 +55,24 @@ CACHED = {
             return get(depth - 1) if depth else NAME
         call = functools.partial(lambda table, _: table["get"](2), {"get": get})
         """,
+    "registry": """
+        @functools.cache
+        def get():
+            return NAME
+        LOADERS = {"get": functools.partial(get)}
+        def call(_):
+            return LOADERS["get"]()
+        """,
+    "property": """
+        class Model:
+            @property
+            @functools.cache
+            def name(self):
+                return NAME
+        one = Model()
+        def call(_):
+            return one.name
+        """,
     "method": """
         class Model:
             @staticmethod
@@ -65,8 +87,7 @@ CACHED = {
 STALE = {
     "model": "if model is None:\n    model = load()\nreturn model",
     "or": "model = model or NAME\nreturn model",
-    "flag": "if not READY:\n    READY = True\n    model = NAME\nreturn model",
-    "second": "if tokenizer is None:\n    tokenizer = 1\n    model = NAME\nreturn model",
+    "nested": "if not model:\n    model = [NAME for _ in range(2)]\nreturn model[0]",
     "dict": "if x not in MEMO:\n    MEMO[x] = NAME\nreturn MEMO[x]",
     "get": "if (it := MEMO.get(x)) is None:\n    it = MEMO[x] = load()\nreturn it",
     "return": "if x in MEMO:\n    return MEMO[x]\nit = load()\nMEMO[x] = it\nreturn it",
@@ -78,6 +99,11 @@ CORRECT = {
     "compared": "if model is None or loaded != NAME:\n    model = loaded = load()\nreturn model",
     "key": "if NAME not in MEMO:\n    MEMO[NAME] = load()\nreturn MEMO[NAME]",
     "local key": "key = NAME, x\nif key not in MEMO:\n    MEMO[key] = load()\nreturn MEMO[key]",
+    "field": "if model is None:\n    model = CONFIG['path']\nreturn CONFIG['name']",
+    "class": "if model is None:\n    model = Net()\nreturn model.forward()",
+    "row": "row = {}\nif not READY:\n    row['name'] = NAME\nreturn row['name']",
+    "once": "if not READY:\n    str(NAME)\n    READY = True\nreturn NAME",
+    "early return": "if x in MEMO:\n    return NAME\nMEMO[x] = 1\nreturn NAME",
     "scratch": "model = load()\nreturn model",
     "log": "if x not in MEMO:\n    MEMO[x] = []\nMEMO[x].append(NAME)\nreturn MEMO[x][-1]",
 }
@@ -111,12 +137,16 @@ def run_script(source):
 
 
 def define_call(body):
-    lines = ["global model, tokenizer, loaded, READY", *body.split("\n")]
+    lines = ["global model, loaded, READY", *body.split("\n")]
     return run_script("def call(x):\n    " + "\n    ".join(lines))
 
 
 def sweep(pool, script, names="abca"):
-    return "".join(pool.map(script.call, range(3))[-1] for script.NAME in names)
+    results = ""
+    for name in names:
+        script.NAME = script.CONFIG["name"] = name
+        results += pool.map(script.call, range(3))[-1]
+    return results
 
 
 @pytest.mark.parametrize("source", CACHED.values(), ids=CACHED)
@@ -150,14 +180,15 @@ def test_change_spares_generators_and_the_caches_that_do_not_use_it(pool):
     assert (len(set(models)), steps, len(set(draws))) == (1, (0, 1, 2, 3), 4)
 
 
-def test_cache_that_the_initializer_has_filled_stays(hosts):
+@pytest.mark.parametrize("initializer", ["get_model", "load"])
+def test_global_that_the_initializer_uses_clears_no_cache(hosts, initializer):
     script = run_script("""
         @functools.cache
         def get_model():
             return NAME, os.urandom(8)
         """)
     options = {"cluster": hosts.names[0], "nodes": 1, "linger": 0}
-    with HostsPool(hosts.client, script.get_model, **options) as pool:
+    with HostsPool(hosts.client, vars(script)[initializer], **options) as pool:
         assert len({pool.apply(script.get_model) for script.NAME in "abc"}) == 1
 
 
