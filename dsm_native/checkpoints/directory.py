@@ -492,11 +492,18 @@ def _refuse_newer_format(path: str) -> None:
 
 
 def write_generation(
-    handle: Handle, cut: Cut, path: str, full: bool, is_final: bool = False, user: int = 0
+    handle: Handle,
+    cut: Cut,
+    path: str,
+    full: bool,
+    is_final: bool = False,
+    user: int = 0,
+    check: Callable[[], None] = lambda: None,
 ) -> tuple[Manifest, CheckpointReport]:
     """Write and commit the next checkpoint, inside `writing`. No earlier one is removed.
 
     Its files belong to `user` from the start, whose processes read them without the lock.
+    `check` runs before the commit, and may raise an error to prevent it.
     """
     _refuse_newer_format(path)
     cluster = f"{cut.identity[0]:016x}"
@@ -521,6 +528,7 @@ def write_generation(
             )
         cut.end()  # release the snapshot before the slow sync
         file.sync()
+        check()
     except BaseException:  # remove the partial file, which may have filled the disk
         with contextlib.suppress(OSError):
             os.unlink(os.path.join(path, name))

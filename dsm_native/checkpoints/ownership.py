@@ -29,6 +29,10 @@ from dsm_native.exceptions import CorruptError, DSMError, UsageError
 GUESTS, SET_ASIDE, COPIES = "clusters", "set-aside", "copies"
 
 
+class SupersededError(Exception):
+    """The directory's user has started the cluster during root's save."""
+
+
 def normalize_name(name: str) -> str:
     """Return "" for a generated name, and the original for the fallback name of an adapter."""
     return "" if name.startswith("anon.") else re.sub(r"\.layout\d+$", "", name)
@@ -71,7 +75,7 @@ def claim(name: str, path: str, is_data_dir: bool) -> None:
     create_directory(path)
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
     with open(os.open(os.path.join(path, "lock"), flags, 0o600), "ab", 0) as file:
-        _give_files(path, user if _may_give() else 0)
+        _give_files(path, user if _may_give(user) else 0)
         if not file.tell() and normalize_name(name):
             file.write(f"{normalize_name(name)}\n".encode())
 
@@ -118,33 +122,49 @@ def choose_source(requested: str, chosen: str) -> str:
     return max([requested, *guests], key=lambda one: read_newest(one).get("taken_at", 0))
 
 
-def divert_if_superseded(handle: Handle, path: str) -> str:
-    """Return the directory for a checkpoint. Root's cluster yields to a later one of the user."""
+def is_superseded(handle: Handle, path: str) -> bool:
+    """Return whether this is root's cluster, and the directory's user has started a later one."""
     descriptor, user = handle.descriptor, _find_represented_user(path)
     if not user or os.fstat(descriptor).st_uid or not read_claim(path):
-        return path
+        return False
     newest = read_newest(path)
     is_later = newest.get("taken_at", 0) * 1e9 > header.read(descriptor, "config.created_ns")
     is_own = newest.get("cluster") == f"{header.read(descriptor, 'config.cluster_id'):016x}"
-    if not _has_cluster(user, handle.name) and (is_own or not is_later):
+    return _has_cluster(user, handle.name) or (is_later and not is_own)
+
+
+def refuse_if_superseded(handle: Handle, path: str) -> None:
+    """Raise SupersededError if a checkpoint would replace newer data of the directory's user.
+
+    A start takes no lock, so a writer calls this once it has the lock, and again before its commit.
+    """
+    if is_superseded(handle, path):
+        raise SupersededError
+
+
+def divert_if_superseded(handle: Handle, path: str) -> str:
+    """Return the directory for a checkpoint. Root's cluster yields to a later one of the user."""
+    if not is_superseded(handle, path):
         return path
     chosen = os.path.join(path, GUESTS, f"{handle.name}@root")
+    with contextlib.suppress(OSError):  # the save reports it
+        create_for_user(handle, path, os.path.dirname(chosen))  # for the user's other clusters
     warn(
         "user %d has started cluster %r from %s, so root's cluster of that name is saved to %s; "
         "run `dsm stop %s` as root",
-        user, handle.name, path, chosen, handle.name, once=chosen,
+        _find_user(path), handle.name, path, chosen, handle.name, once=chosen,
     )  # fmt: skip
     return chosen
 
 
 def find_recipient(handle: Handle, path: str) -> int:
     """Return the user that gets root's checkpoints: the cluster's, or that of `path`, or else 0."""
-    if not _may_give():
+    if os.geteuid():
         return 0
     user = _find_user(path) if read_claim(path) else 0
     with contextlib.suppress(DSMError, OSError):  # the cluster has stopped meanwhile
         user = os.fstat(handle.descriptor).st_uid or user
-    return user
+    return user if _may_give(user) else 0
 
 
 def pass_to_user(handle: Handle, path: str, target: str | None = None) -> None:
@@ -159,8 +179,8 @@ def create_for_user(handle: Handle, path: str, target: str) -> None:
     pass_to_user(handle, path, target)
 
 
-def _may_give() -> bool:
-    return not os.geteuid() and files.may_chown()
+def _may_give(user: int) -> bool:
+    return user != 0 and not os.geteuid() and files.may_chown()
 
 
 def _find_user(path: str) -> int:

@@ -16,6 +16,7 @@ import os
 import shutil
 import stat
 from _io import open  # noqa: A004 - tests replace the built-in name
+from functools import partial
 from typing import Any
 
 from dsm_native._base.beside import can_write_beside, name_beside
@@ -25,11 +26,13 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints import directory
 from dsm_native.checkpoints.listing import is_empty, list_files
 from dsm_native.checkpoints.ownership import (
+    SupersededError,
     create_for_user,
-    divert_if_superseded,
     find_recipient,
+    is_superseded,
     pass_to_user,
     read_newest,
+    refuse_if_superseded,
 )
 from dsm_native.checkpoints.replacement import is_as_left, read_cluster
 from dsm_native.checkpoints.set_aside import has_unrestored
@@ -96,20 +99,24 @@ def _link_base(pending: str, path: str) -> None:
 def save_pending(handle: Handle, path: str, timeout: float) -> bool:
     """Save next to the cluster's directory. Return False if no start could rely on that."""
     is_expected = is_empty(path) or is_as_left(handle.descriptor, path)
-    if not is_expected or not can_write_beside(path) or divert_if_superseded(handle, path) != path:
+    if not is_expected or not can_write_beside(path) or is_superseded(handle, path):
         return False
     directory.create_directory(pending := name_pending(path))
     if not _is_own(pending, path):
         return False
+    check = partial(refuse_if_superseded, handle, path)
     with directory.writing(handle, pending, timeout) as cut:
-        pass_to_user(handle, path, pending)
         try:
+            check()
             protect_pending(handle, path)
             _link_base(pending, path)
+            pass_to_user(handle, path, pending)  # not earlier: the label needs the lock's owner
             if not directory.is_current(handle, cut, pending, True):
                 user = find_recipient(handle, path)
-                directory.write_generation(handle, cut, pending, False, True, user)
+                directory.write_generation(handle, cut, pending, False, True, user, check)
                 directory.sweep(pending)
+        except SupersededError:
+            return False
         finally:
             pass_to_user(handle, path, pending)
     return True

@@ -36,7 +36,13 @@ from dsm_native.checkpoints.directory import (
 from dsm_native.checkpoints.frames import FrameReader, begin_of
 from dsm_native.checkpoints.latest import Latest, is_schedule_directory, read_latest, write_latest
 from dsm_native.checkpoints.listing import is_empty, list_checkpoints, list_files
-from dsm_native.checkpoints.ownership import SET_ASIDE, create_for_user, find_recipient, read_newest
+from dsm_native.checkpoints.ownership import (
+    SET_ASIDE,
+    create_for_user,
+    find_recipient,
+    read_newest,
+    refuse_if_superseded,
+)
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.set_aside import has_unrestored, set_all_aside, set_strays_aside
 from dsm_native.exceptions import CorruptError
@@ -155,6 +161,7 @@ def fill_empty(handle: Handle, cut: Cut, path: str, is_final: bool) -> bool:
     try:
         user = find_recipient(handle, path)
         manifest, _ = write_generation(handle, cut, draft, True, is_final, user)
+        refuse_if_superseded(handle, path)
         if not is_vacant(descriptor, path):
             return False
         (entry,) = manifest.files

@@ -12,6 +12,7 @@ import contextlib
 import threading
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from dsm_native._base.background import record_failure, record_success
@@ -25,7 +26,13 @@ from dsm_native.checkpoints.directory import (
     write_generation,
     writing,
 )
-from dsm_native.checkpoints.ownership import divert_if_superseded, find_recipient, pass_to_user
+from dsm_native.checkpoints.ownership import (
+    SupersededError,
+    divert_if_superseded,
+    find_recipient,
+    pass_to_user,
+    refuse_if_superseded,
+)
 from dsm_native.checkpoints.pending import protect_pending, remove_pending
 from dsm_native.checkpoints.replacement import (
     choose_target,
@@ -51,18 +58,22 @@ def save(handle: Handle, path: str, *, final: bool = False, restores: bool = Fal
         final: Whether no later attempt follows.
         restores: Whether the cluster's next start would be restored from the directory.
     """
-    requested_at, path = time.monotonic(), divert_if_superseded(handle, path)
+    requested_at = time.monotonic()
     timeout = max(FINAL_TIMEOUT_S, handle.lock_timeout) if final else None
-    while not _try_to_save(handle, path, requested_at, timeout, restores):
-        pass
+    while True:
+        with contextlib.suppress(SupersededError):
+            chosen = divert_if_superseded(handle, path)
+            if _try_to_save(handle, chosen, requested_at, timeout, restores):
+                return
 
 
 def _try_to_save(
     handle: Handle, path: str, requested_at: float, timeout: float | None, restores: bool
 ) -> bool:
     """Return False if a backup has arrived meanwhile. Only a final save has a `timeout`."""
-    final = timeout is not None
+    final, check = timeout is not None, partial(refuse_if_superseded, handle, path)
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
+        check()
         finishing.callback(pass_to_user, handle, path)
         if restores:
             finishing.callback(seal_log, handle)
@@ -79,7 +90,7 @@ def _try_to_save(
             if last and is_own and read_header(path, last)["monotonic"] > requested_at:
                 return True
         if not is_current(handle, cut, path, final):
-            manifest, _ = write_generation(handle, cut, path, False, final, user)
+            manifest, _ = write_generation(handle, cut, path, False, final, user, check)
             sweep_own(handle, path, manifest)
         remove_pending(path)
     return True

@@ -96,3 +96,36 @@ for restore in True, False:
 assert list(folder.glob("set-aside/*/*.json"))
 assert {file.stat().st_uid for file in folder.rglob("*")} == {USER}
 """)
+
+
+@pytest.mark.parametrize("step", ["writing", "write_generation"])
+def test_root_yields_to_a_user_that_starts_during_its_save(step):
+    run_as_root(f"""
+import logging, pathlib
+from dsm_native.checkpoints import timer
+logging.disable()
+folder = pathlib.Path(os.environ["TMPDIR"], "state")
+folder.mkdir()
+os.chown(folder, USER, USER)
+call = f"dsm.open('shop', stripes=16, linger=600, checkpoint_interval=600, data_dir='{{folder}}')"
+original = timer.{step}
+
+def start_user_first(*arguments):
+    timer.{step} = original
+    source = f"import os, dsm_native as dsm; {{call}}['orders'] = 1; os.kill(os.getpid(), 9)"
+    subprocess.run([sys.executable, "-c", source], user=USER)
+    return original(*arguments)
+
+with eval(call) as cluster:
+    cluster["root"] = 1
+    timer.{step} = start_user_first
+    timer.save(cluster._handle, f"{{folder}}/shop", restores=True)
+for user in USER, 0:
+    command = [sys.executable, "-m", "dsm_native", "stop", "shop"]
+    subprocess.run(command, user=user, check=True, capture_output=True)
+for path, key in ("shop", "orders"), ("shop/clusters/shop@root", "root"):
+    with dsm.restore(folder / path, nodes=1) as restored:
+        assert list(restored.default) == [key]
+assert (folder / "shop/clusters").stat().st_uid == USER
+assert not (folder / "shop/set-aside").exists()
+""")
