@@ -63,15 +63,21 @@ def save(handle: Handle, path: str, *, final: bool = False, restores: bool = Fal
     while True:
         with contextlib.suppress(SupersededError):
             chosen = divert_if_superseded(handle, path)
-            if _try_to_save(handle, chosen, requested_at, timeout, restores):
+            check = partial(refuse_if_superseded, handle, path) if chosen == path else lambda: None
+            if _try_to_save(handle, chosen, requested_at, timeout, restores, check):
                 return
 
 
 def _try_to_save(
-    handle: Handle, path: str, requested_at: float, timeout: float | None, restores: bool
+    handle: Handle,
+    path: str,
+    requested_at: float,
+    timeout: float | None,
+    restores: bool,
+    check: Callable[[], None],
 ) -> bool:
     """Return False if a backup has arrived meanwhile. Only a final save has a `timeout`."""
-    final, check = timeout is not None, partial(refuse_if_superseded, handle, path)
+    final = timeout is not None
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
         check()
         finishing.callback(pass_to_user, handle, path)

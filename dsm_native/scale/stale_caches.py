@@ -54,16 +54,22 @@ class StaleCaches:
     def __init__(self, entries: dict[Key, Entry], inspector: Inspector, warns: bool) -> None:
         self._entries, self._inspector, self._warns = entries, inspector, warns
         self._cached: set[Key] = set()
+        self._reset: set[Key] = set()  # by the calls themselves
 
     def add(self, values: dict[Key, Any]) -> None:
         """Check the functions among the manifest's new values."""
+        fills = []
         for key, value in values.items():
             for layer in list_layers(value):
                 if type(layer) is CACHED:
                     self._cached.add(key)
                 elif self._warns and self._is_script_function(layer):
-                    for fill in _find_fills(layer.__code__):
-                        self._warn_if_stale(layer, fill)
+                    own, resets = _find_writes(layer.__code__)
+                    fills += [(layer, fill) for fill in own]
+                    self._reset.update(key_of(layer.__globals__, name) for name in resets)
+        for function, fill in fills:
+            if key_of(function.__globals__, fill.cache) not in self._reset:
+                self._warn_if_stale(function, fill)
 
     def list_inputs(self) -> dict[Key, list[Key]]:
         """Return the keys that each function with a `functools` cache uses."""
@@ -98,29 +104,33 @@ class StaleCaches:
 
 
 @lru_cache(maxsize=1024)
-def _find_fills(code: CodeType) -> list[_Fill]:
-    """Return the first write to each global that a branch has tested, or to an item of one."""
-    fills: dict[str, _Fill] = {}
+def _find_writes(code: CodeType) -> tuple[list[_Fill], set[str]]:
+    """Return a function's first fill of each global, and the globals that it resets or clears."""
+    fills, resets = dict[str, _Fill](), set[str]()
     earlier: list[str] = []
     recent: list[str] = []  # since the last branch, or statement that assigns no local variable
     tested, loaded = set[str](), ""  # `loaded` is a global on top of the stack
+    starts: dict[object, str] = {}  # `MEMO[key]` starts at the same place in the source as `MEMO`
     for step in dis.get_instructions(code):
-        name, cache = step.opname, ""
+        name, start = step.opname, step.positions and step.positions[::2]
         is_branch = "JUMP" in name and "_IF_" in name
         if name == "LOAD_GLOBAL":
             recent.append(step.argval)
+            starts[start] = step.argval
         elif type(step.argval) is CodeType:  # a comprehension or a lambda
             recent += globals_of(step.argval)
         elif is_branch:
             tested.add(loaded)
         elif name == "STORE_GLOBAL" and step.argval in tested:
-            cache = step.argval
-        elif name == "STORE_SUBSCR" and tested and recent and recent[-1] in earlier:
-            cache = recent[-1]
-        if cache:
+            fills.setdefault(step.argval, _Fill(step.argval, earlier, recent))
+        elif name == "STORE_SUBSCR" and tested and (cache := starts.get(start, "")) in earlier:
             fills.setdefault(cache, _Fill(cache, earlier, recent))
+        elif name == "STORE_GLOBAL":
+            resets.add(step.argval)
+        elif loaded and name in ("LOAD_ATTR", "LOAD_METHOD") and step.argval == "clear":
+            resets.add(loaded)
         if is_branch or name in _STATEMENT_ENDS:
             earlier, recent = earlier + recent, []
         if name not in _WITHIN_TEST:
             loaded = step.argval if name == "LOAD_GLOBAL" else ""
-    return [*fills.values()]
+    return [*fills.values()], resets

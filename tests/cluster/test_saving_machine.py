@@ -120,6 +120,8 @@ with eval(call) as cluster:
     cluster["root"] = 1
     timer.{step} = start_user_first
     timer.save(cluster._handle, f"{{folder}}/shop", restores=True)
+    (folder / "shop/clusters/shop@root/lock").write_text("shop\\n")  # as if the user had opened it
+    os.chown(folder / "shop/clusters/shop@root/lock", USER, USER)
 for user in USER, 0:
     command = [sys.executable, "-m", "dsm_native", "stop", "shop"]
     subprocess.run(command, user=user, check=True, capture_output=True)

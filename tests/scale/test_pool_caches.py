@@ -104,6 +104,9 @@ CORRECT = {
     "row": "row = {}\nif not READY:\n    row['name'] = NAME\nreturn row['name']",
     "once": "if not READY:\n    str(NAME)\n    READY = True\nreturn NAME",
     "early return": "if x in MEMO:\n    return NAME\nMEMO[x] = 1\nreturn NAME",
+    "option": "row = {}\nif model is None:\n    row[x] = max(NAME, key=model)\nreturn row[x]",
+    "cleared": "MEMO.clear()\nif x not in MEMO:\n    MEMO[x] = NAME\nreturn MEMO[x]",
+    "reset": "model = None\nif model is None:\n    model = NAME\nreturn model",
     "scratch": "model = load()\nreturn model",
     "log": "if x not in MEMO:\n    MEMO[x] = []\nMEMO[x].append(NAME)\nreturn MEMO[x][-1]",
 }
