@@ -28,9 +28,11 @@ def give_file(descriptor: int, user: int) -> None:
 
 def create_file(path: str, user: int, flags: int = 0) -> int:
     """Create a file for `user`. It replaces that of a killed writer, which may belong to root."""
-    with contextlib.suppress(FileNotFoundError):
+    try:
+        descriptor = os.open(path, FLAGS | flags, 0o600)
+    except FileExistsError:
         os.unlink(path)
-    descriptor = os.open(path, FLAGS | flags, 0o600)
+        descriptor = os.open(path, FLAGS | flags, 0o600)
     give_file(descriptor, user)
     return descriptor
 
