@@ -26,7 +26,8 @@ def write_explicit(
     """Write a checkpoint, and spare the cluster that has claimed the directory."""
     started = time.perf_counter()
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
-        if user := find_recipient(handle, path) if read_claim(path) else 0:
+        user = find_recipient(handle, path) if read_claim(path) else 0
+        if user:
             finishing.callback(pass_to_user, handle, path)
         protect_pending(handle, path)
         protect_backup(handle, path)

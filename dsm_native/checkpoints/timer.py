@@ -76,7 +76,10 @@ def _try_to_save(
     restores: bool,
     check: Callable[[], None],
 ) -> bool:
-    """Return False if a backup has arrived meanwhile. Only a final save has a `timeout`."""
+    """Return False if a backup has arrived meanwhile. Only a final save has a `timeout`.
+
+    `check` raises SupersededError if the save must go to another directory.
+    """
     final = timeout is not None
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
         check()

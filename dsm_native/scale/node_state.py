@@ -229,7 +229,7 @@ class PoolState(Namespaces):
             definitions.arrive(definition.__qualname__, definition, number_of(definition))
 
     def _clear_stale_caches(self) -> None:
-        """Any change has a higher version than all before it, so the highest one shows it."""
+        """Clear each cache whose inputs have changed. Any change raises their highest version."""
         for key, inputs in self._manifest.caches.items():
             versions = [self._held[one][0] for one in inputs if not self._is_owned(one)]
             version = max(versions, default=0)

@@ -48,7 +48,7 @@ class _Fill(NamedTuple):
 class StaleCaches:
     """The caches of one call or map. The caller holds the lock of the `ScriptState`.
 
-    With an initializer there is no warning, because the script's changes may not apply to a node.
+    `warns` is False with an initializer, because the script's changes may not reach a node then.
     """
 
     def __init__(self, entries: dict[Key, Entry], inspector: Inspector, warns: bool) -> None:
