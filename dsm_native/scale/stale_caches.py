@@ -28,6 +28,7 @@ from dsm_native.shipping.namespaces import globals_of
 
 _SETTINGS = Number, str, bytes, os.PathLike
 _STATEMENT_ENDS = "POP_TOP", "RAISE_VARARGS", "RETURN_VALUE", "STORE_GLOBAL", "STORE_SUBSCR"
+_STORES = {dis.opmap["STORE_GLOBAL"], dis.opmap["STORE_SUBSCR"]}
 _WITHIN_TEST = "COPY", "EXTENDED_ARG", "TO_BOOL"  # between a global and the branch that tests it
 
 
@@ -63,7 +64,7 @@ class StaleCaches:
             for layer in list_layers(value):
                 if type(layer) is CACHED:
                     self._cached.add(key)
-                elif self._warns and self._is_script_function(layer):
+                elif self._warns and self._is_script_function(layer) and _may_write(layer.__code__):
                     own, resets = _find_writes(layer.__code__)
                     fills += [(layer, fill) for fill in own]
                     self._reset.update(key_of(layer.__globals__, name) for name in resets)
@@ -101,6 +102,11 @@ class StaleCaches:
                     "so replace it by a function with functools.cache, or start a new pool",
                     key[1], function.__qualname__, fill.cache, once=("stale cache", fill.cache),
                 )  # fmt: skip
+
+
+def _may_write(code: CodeType) -> bool:
+    """Rule out most functions quickly, because each new dataclass brings several."""
+    return "clear" in code.co_names or not _STORES.isdisjoint(code.co_code[::2])
 
 
 @lru_cache(maxsize=1024)
