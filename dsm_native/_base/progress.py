@@ -1,60 +1,54 @@
-"""A progress bar on standard error that shows the count, the total and the rate."""
+"""The `progress` argument: True shows a bar of `tqdm.auto`, and a function gets the counts."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
-from dsm_native._native import steady_time as time
+from dsm_native._base.per_process import PerProcess
+from dsm_native._base.threads import importing
+from dsm_native.exceptions import ArgumentTypeError
 
-WIDTH = 30
-INTERVAL_S = 0.1
+
+def _create_bar_class() -> Any:
+    with importing:
+        from tqdm.auto import tqdm  # slow to import
+
+    # The default lock would fix the start method of `multiprocessing`, and the monitor's thread
+    # would outlive the bar and make later forks unsafe.
+    kind: Any = type("tqdm", (tqdm,), {"monitor_interval": 0})
+    kind.set_lock(threading.RLock())
+    return kind
+
+
+_bar_class = PerProcess(_create_bar_class)
 
 
 class Bar:
-    """A progress bar. As a context manager, it prints its final state and a newline on exit.
+    """A bar that appears at once. As a context manager, it shows its final state on exit.
 
     A total of 0 is unknown. Only the count is then shown, until the block ends without an error.
     """
 
     def __init__(self, total: int, unit: str = "tasks") -> None:
-        self.total = total
-        self.unit = unit
-        self.done = 0
-        self._start = time.monotonic()
-        self._drawn_at = 0.0
-        self._width = 0  # of the last line, which the next one must cover
+        self._bar = _bar_class.get()(total=total or None, unit=f" {unit}", miniters=1)
 
     def advance(self, steps: int) -> None:
-        """Add finished steps, and redraw at most ten times per second."""
-        self.done += steps
-        now = time.monotonic()
-        if now - self._drawn_at >= INTERVAL_S:
-            self._drawn_at = now
-            self._draw(now, self.done <= self.total != 0)
-
-    def _draw(self, now: float, has_total: bool) -> None:
-        count = str(self.done)
-        if has_total:
-            fraction = self.done / self.total if self.total else 1.0
-            count = f"[{'#' * int(fraction * WIDTH):<{WIDTH}}] {self.done}/{self.total}"
-        rate = self.done / max(now - self._start, 1e-9)
-        line = f"{count} {self.unit}, {rate:,.0f}/s "
-        sys.stderr.write(f"\r{line:<{self._width}}")
-        sys.stderr.flush()
-        self._width = len(line)
+        """Add finished steps. The bar is redrawn at most ten times per second."""
+        self._bar.update(steps)
 
     def __enter__(self) -> Bar:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None:
-            self.total = self.done
-        self._draw(time.monotonic(), kind is None or self.done <= self.total != 0)
-        sys.stderr.write("\n")
+        if kind is None and not self._bar.disable:
+            self._bar.total = self._bar.n
+        self._bar.close()
 
 
-def one_by_one(progress: Callable[[int], None]) -> Callable[[int], None]:
+def one_by_one(progress: Callable[[int], object]) -> Callable[[int], None]:
     """Return a function that takes a number of steps, and calls `progress(1)` for each."""
 
     def advance(steps: int) -> None:
@@ -62,3 +56,22 @@ def one_by_one(progress: Callable[[int], None]) -> Callable[[int], None]:
             progress(1)
 
     return advance
+
+
+def check_progress(progress: object) -> None:
+    """Raise `ArgumentTypeError` unless the value is None, a bool or a function."""
+    if not (progress is None or type(progress) is bool or callable(progress)):
+        raise ArgumentTypeError(f"progress must be True, False or a function, not {progress!r}")
+
+
+@contextmanager
+def open_progress(
+    progress: Callable[[int], object] | bool | None, total: int, unit: str = "tasks"
+) -> Iterator[Callable[[int], None] | None]:
+    """Yield the function that takes each number of finished items, or None without `progress`."""
+    check_progress(progress)
+    if progress is True:
+        with Bar(total, unit) as bar:
+            yield bar.advance
+    else:
+        yield one_by_one(progress) if callable(progress) else None

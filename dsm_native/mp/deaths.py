@@ -12,15 +12,15 @@ from contextlib import suppress
 from dsm_native import exceptions
 from dsm_native._base.exit_status import describe_exit
 from dsm_native._base.log import warn
+from dsm_native._base.stacks import describe_final_stack
 from dsm_native._base.standard_streams import dropping_unwritable_output
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import WorkerGauge
-from dsm_native.mp.stacks import describe_activity, describe_items, format_stack
+from dsm_native.mp.stacks import OUTER_FILES, describe_activity, describe_items
 from dsm_native.mp.worker import Program
 
 WARNINGS_MAX = 10  # in one period
 PERIOD_SECONDS = 10.0
-STACK_CHARACTERS_MAX = 6000  # the error must fit into a record
 
 
 class Death:
@@ -29,7 +29,6 @@ class Death:
     Args:
         call: The function's name, first item and item count of the call that it had.
         timeout: The `task_timeout` for which it was killed, or 0.
-        stack_version: The argument of `gauge.read_stack` if a stack was requested.
     """
 
     def __init__(
@@ -39,19 +38,13 @@ class Death:
         gauge: WorkerGauge,
         call: tuple[str, int, int] | None,
         timeout: float,
-        stack_version: int | None,
     ) -> None:
         self.pid, self.call, self.timeout = pid, call, timeout
         self.code = -signal.SIGKILL if timeout else code
         self.ending = describe_exit(self.code) or "its exit status is unknown"
         self.activity = describe_activity(gauge, call)
         self.is_interrupted = code == -signal.SIGINT or gauge.is_interrupted
-        version = 0 if gauge.has_crashed else stack_version
-        dump = None if version is None else gauge.read_stack(version)
-        stack = format_stack(dump, all_threads=False) if dump else ""
-        if len(stack) > STACK_CHARACTERS_MAX:
-            stack = "  ...\n" + stack[-STACK_CHARACTERS_MAX:].partition("\n")[2]
-        self.stack = stack and f"\nStack of the worker (most recent call last):\n{stack}"
+        self.stack = describe_final_stack(gauge.stacks.read_final(), OUTER_FILES)
 
     def __str__(self) -> str:
         event = f"exceeded task_timeout={self.timeout:g}" if self.timeout else "died"

@@ -7,11 +7,11 @@ import os
 import resource
 import sys
 import traceback
-from contextlib import suppress
 from multiprocessing import pool
 
 from dsm_native import exceptions
 from dsm_native._base.log import warn
+from dsm_native._base.notes import add_note
 
 
 class DescriptorError(OSError, RuntimeError, EOFError):
@@ -109,14 +109,6 @@ class PoolErrors:
     def report_callback(self, error: BaseException) -> None:
         """Report a callback's exception, which has no caller to reach."""
         sys.excepthook(type(error), error, error.__traceback__)
-
-
-def add_note(error: BaseException, note: str) -> BaseException:
-    """Add the note unless it is empty, and return the error."""
-    if note:
-        with suppress(Exception):  # an exception's class may forbid new attributes
-            error.add_note(note)
-    return error
 
 
 def _is_from_sharer(error: BaseException) -> bool:

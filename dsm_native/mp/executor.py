@@ -21,6 +21,7 @@ from multiprocessing import pool
 from multiprocessing.context import BaseContext
 
 from dsm_native._base.log import warn
+from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
@@ -30,7 +31,7 @@ from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp.deaths import Death
 from dsm_native.mp.diagnosis import Diagnosis
-from dsm_native.mp.errors import PoolErrors, add_note
+from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import check_buffersize
 from dsm_native.mp.supervisor import Place, Supervisor

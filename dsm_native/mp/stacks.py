@@ -5,17 +5,17 @@ Nothing here takes a lock, so a signal handler may call it.
 
 from __future__ import annotations
 
-import linecache
 import os
-import re
 
+from dsm_native._base.stacks import ANSWER_SECONDS as ANSWER_SECONDS
+from dsm_native._base.stacks import format_stack as format_stack
 from dsm_native._base.threads import sleep
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
 from dsm_native.mp.arguments import format_arguments
 
-ANSWER_SECONDS = 2.0  # for a worker to report its stack
-_WORKER_FILE = os.path.join(os.path.dirname(__file__), "worker.py")
+# The outer frames are the pool's, or those of the parent that forked the worker.
+OUTER_FILES = (os.path.join(os.path.dirname(__file__), "worker.py"),)
 
 
 def describe_items(first: int, count: int) -> str:
@@ -40,29 +40,6 @@ def describe_activity(gauge: WorkerGauge, call: tuple[str, int, int] | None) -> 
     return f"{step} of {describe_call(*call)}"
 
 
-def format_stack(dump: str, *, all_threads: bool) -> str:
-    """Convert the output of `faulthandler` to the layout of a traceback."""
-    current: list[str] = []
-    others: list[str] = []
-    for thread in dump.strip().split("\n\n"):
-        frames: list[str] = []
-        for escaped, line, name in re.findall(r'^  File "(.*)", line (\S+) in (.*)', thread, re.M):
-            if (path := _unescape(escaped)) == _WORKER_FILE:
-                break  # the outer frames are the pool's, or those of the parent that forked it
-            source = linecache.getline(path, int(line)).strip() if line.isdigit() else ""
-            frames.insert(0, f'  File "{path}", line {line}, in {_unescape(name)}\n    {source}')
-        if not thread.startswith("Thread"):
-            current = frames
-        elif frames:
-            others += ["  Another thread:", *frames]
-    return "\n".join(map(str.rstrip, current + others if all_threads else current or others))
-
-
-def _unescape(text: str) -> str:
-    escape = r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})"
-    return re.sub(escape, lambda found: chr(int(found[0][2:], 16)), text)
-
-
 def collect_stacks(queue: OwnerEnd, pids: dict[int, int]) -> str:
     """Return the text of `Pool.stacks` for the workers with these indexes and pids."""
     requests, texts = [], []
@@ -78,14 +55,16 @@ def collect_stacks(queue: OwnerEnd, pids: dict[int, int]) -> str:
         if call and single:
             number, name, *request = single
             title += f"\n  Call {number}: {name}({format_arguments(*request)})"
-        requests.append((title, gauge, gauge.request_stack(pid)))
+        requests.append((title, gauge, None if phase == "absent" else gauge.stacks.request(pid)))
     deadline = time.monotonic() + ANSWER_SECONDS
     for title, gauge, version in requests:
         dump = None
-        while version is not None and (dump := gauge.read_stack(version)) is None:
+        while version is not None and (dump := gauge.stacks.read(version)) is None:
             if time.monotonic() > deadline or gauge.read_phase()[0] == "absent":
                 break
             sleep(0.001)
-        stack = format_stack(dump, all_threads=True) if dump else "  The worker reported no stack."
+        stack = "  The worker reported no stack."
+        if dump:
+            stack = format_stack(dump, OUTER_FILES, all_threads=True)
         texts.append(f"{title}\n{stack}".rstrip())
     return "\n".join(texts) or "no worker is running"

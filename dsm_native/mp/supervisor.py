@@ -57,7 +57,6 @@ class Place:
         self.earlier_start_seconds = 0.0  # the gauge's total before the current process
         self.sleep_clock = SleepClock()  # of the current process
         self.kill_time: float | None = None  # set once its call has expired
-        self.stack_version: int | None = None  # of the request that followed the expiry
 
 
 class Supervisor:
@@ -125,7 +124,7 @@ class Supervisor:
 
     def _start(self, place: Place) -> None:
         with self._lock:
-            place.start_time = place.kill_time = place.stack_version = None
+            place.start_time = place.kill_time = None
             if self._is_stopped:
                 return
             args = self._calls, (self._count, self._slots, place.index), *self._locate(place.index)
@@ -302,8 +301,8 @@ class Supervisor:
                 left = self.queue.expire(place.index, self._program.task_timeout)
                 seconds = min(seconds, left)
                 if left == 0:
-                    place.stack_version = place.gauge.request_stack(place.pid, then_die=True)
-                    grace = 0 if place.stack_version is None else ANSWER_SECONDS
+                    version = place.gauge.stacks.request(place.pid, then_die=True)
+                    grace = 0 if version is None else ANSWER_SECONDS
                     place.kill_time = time.monotonic() + grace
             if place.process and place.kill_time and place.kill_time <= time.monotonic():
                 place.process.kill()
@@ -353,7 +352,7 @@ class Supervisor:
         has_retired = place.gauge.read_phase()[0] == "absent"
         call = self.queue.find_call(place.index)
         timeout = self._program.task_timeout if place.kill_time else 0
-        death = Death(place.pid, process.exitcode, place.gauge, call, timeout, place.stack_version)
+        death = Death(place.pid, process.exitcode, place.gauge, call, timeout)
         place.gauge.record_exit()
         error = None if has_retired else self._handle_death(place, death)
         if not self.queue.is_ready(place.index):

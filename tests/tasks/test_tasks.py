@@ -316,7 +316,7 @@ def test_idle_nodes_and_their_submitter_use_almost_no_cpu(shared):
 def test_progress_bar(shared, capsys):
     assert shared.map(abs, range(-30, 0), progress=True) == list(range(30, 0, -1))
     shown = capsys.readouterr().err
-    assert "30/30 tasks" in shown
+    assert "30/30" in shown
     assert shown.endswith("\n")
 
 

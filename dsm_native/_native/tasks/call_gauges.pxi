@@ -6,19 +6,12 @@
 # also does so when it needs the value.
 
 cdef extern from "os/os_worker_signals.h" nogil:
-    enum:
-        DSM_OS_STACK_BYTES
     ctypedef struct dsm_atomic_u32:
         pass
     ctypedef struct dsm_os_worker_signals_shm:
-        dsm_atomic_u32 request_signal, is_doomed, is_interrupted, has_crashed, version
+        dsm_atomic_u32 is_interrupted
     uint32_t dsm_load_acquire_u32(const dsm_atomic_u32 *word)
     void dsm_store_release_u32(dsm_atomic_u32 *word, uint32_t value)
-    int dsm_os_worker_signals_choose()
-    void dsm_os_worker_signals_start(dsm_os_worker_signals_shm *shared, int request, int file)
-    void dsm_os_worker_signals_stop(const dsm_os_worker_signals_shm *shared)
-    int dsm_os_worker_signals_read(const dsm_os_worker_signals_shm *shared, uint32_t version,
-                                   char *text)
 
 # The declaration in `posix.time` takes the pid as an object.
 cdef extern from "<time.h>" nogil:
@@ -62,6 +55,11 @@ cdef void record_cpu_time(Gauge *gauge, clockid_t clock) noexcept:
         gauge.cpu_ns = max(gauge.cpu_ns, <uint64_t>spent.tv_sec * 1_000_000_000 + spent.tv_nsec)
 
 
+cdef object open_stack_report(Gauge *gauge):
+    return StackReport(PyMemoryView_FromMemory(<char *>&gauge.signals, sizeof(gauge.signals),
+                                               PyBUF_WRITE))
+
+
 cdef object name_function(object function):
     # It runs no code of the program, and shows no arguments.
     while type(function) is partial or type(function) is MethodType:
@@ -82,13 +80,15 @@ cdef class WorkerGauge:
 
     cdef QueueEnd end  # owns the mapping
     cdef Gauge *gauge
+    cdef readonly object stacks  # valid only while this object exists
 
     def __init__(self, QueueEnd end not None, uint32_t worker):
         self.end, self.gauge = end, &end.gauges[worker]
+        self.stacks = open_stack_report(self.gauge)
 
     def record_start(self):
         """Prepare for a new process."""
-        memset(&self.gauge.signals, 0, sizeof(dsm_os_worker_signals_shm) - DSM_OS_STACK_BYTES)
+        self.stacks.clear()
         self.gauge.earlier_cpu_ns += self.gauge.cpu_ns
         self.gauge.cpu_ns = 0
         enter_phase(self.gauge, STARTING)
@@ -131,11 +131,6 @@ cdef class WorkerGauge:
         """Whether Ctrl-C has reached the current call or wait."""
         return dsm_load_acquire_u32(&self.gauge.signals.is_interrupted) != 0
 
-    @property
-    def has_crashed(self):
-        """Whether a fatal signal has left a stack."""
-        return dsm_load_acquire_u32(&self.gauge.signals.has_crashed) != 0
-
     def list_python_threads(self, int memory):
         """Return the ids of the threads that run Python code, given the worker's /proc/PID/mem.
 
@@ -155,23 +150,3 @@ cdef class WorkerGauge:
                 threads.add(state.native_thread_id)
             address = <int64_t>state.prev
         return threads
-
-    def request_stack(self, int pid, bint then_die=False):
-        """Signal the process. Return the argument of `read_stack`, or None if it cannot answer."""
-        cdef uint32_t version = dsm_load_acquire_u32(&self.gauge.signals.version)
-        cdef int number = dsm_load_acquire_u32(&self.gauge.signals.request_signal)
-        if then_die:
-            dsm_store_release_u32(&self.gauge.signals.is_doomed, True)
-        if not number or self.gauge.phase == ABSENT:
-            return None
-        try:
-            os.kill(pid, number)
-        except OSError:
-            return None
-        return version
-
-    def read_stack(self, uint32_t version):
-        """Return the output of `faulthandler`, or None if there is none after that version."""
-        text = PyBytes_FromStringAndSize(NULL, DSM_OS_STACK_BYTES)
-        size = dsm_os_worker_signals_read(&self.gauge.signals, version, PyBytes_AS_STRING(text))
-        return None if size < 0 else text[:size].decode("ascii", "replace")

@@ -4,9 +4,11 @@
 # the payload of its record. Any other is in its sender's spool, and the payload names the block.
 # cython: auto_pickle=False
 cimport cython
+from cpython.buffer cimport PyBUF_WRITE
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from cpython.mem cimport PyMem_Calloc, PyMem_Free
+from cpython.memoryview cimport PyMemoryView_FromMemory
 from cpython.object cimport PyObject, PyObject_GenericGetAttr
 from cpython.pythread cimport PyThread_get_thread_ident
 from dsm_native._native.core cimport (
@@ -24,7 +26,6 @@ from posix.time cimport CLOCK_PROCESS_CPUTIME_ID, clock_gettime, timespec
 from posix.types cimport clockid_t, pid_t
 from posix.unistd cimport _exit, getpid
 
-import faulthandler
 import multiprocessing
 import os
 import sys
@@ -38,7 +39,7 @@ from weakref import getweakrefcount, ref
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.tasks.spool import open_memory_file
+from dsm_native._native.tasks.stack_report import StackReport
 from dsm_native._native.values import hold
 from dsm_native.exceptions import CorruptError
 

@@ -27,7 +27,7 @@ cdef class WorkerEnd(QueueEnd):
     cdef object sharer   # the object of `multiprocessing` that holds those descriptors, or None
     cdef dsm_mailbox_ring_shm *ring
     cdef Gauge *gauge
-    cdef object stack_file
+    cdef object stacks
     cdef uint64_t serial, checked_ns, moved_bytes, sharing_bytes
     cdef uint32_t worker
     cdef bint is_near_limit  # whether the last result must be read before the next call starts
@@ -40,6 +40,7 @@ cdef class WorkerEnd(QueueEnd):
         self.worker, self.result_spool, self.errors, self.wrap = worker, result_spool, errors, wrap
         self.ring, self.unread = dsm_call_queue_outcomes(&self.queue, worker), deque()
         self.gauge, self.sharing = &self.gauges[worker], deque()
+        self.stacks = open_stack_report(self.gauge)
         result_spool.backed_end = result_spool.start + SPOOL_BYTES  # by an earlier process
         cdef uint64_t position = dsm_mailbox_ring_head(self.ring)
         while dsm_mailbox_ring_next(self.ring, &position, &record, &payload) == DSM_OK:
@@ -47,22 +48,10 @@ cdef class WorkerEnd(QueueEnd):
                 result_spool.occupy(<const Block *>payload)
                 self.unread.append((position, (<const Block *>payload).offset))
 
-    def __dealloc__(self):
-        if self.gauge != NULL:
-            dsm_os_worker_signals_stop(&self.gauge.signals)
-
     def watch_signals(self):
         """Report stacks and Ctrl-C. Call this again after the program may have set handlers."""
-        cdef int number = dsm_os_worker_signals_choose()
         self.gauge.main_thread = <uint64_t>get_thread_state()
-        try:
-            if self.stack_file is None:
-                self.stack_file = open_memory_file()
-            if number:
-                faulthandler.register(number, self.stack_file)
-        except (OSError, RuntimeError):  # a worker without stacks can still run calls
-            number = 0
-        dsm_os_worker_signals_start(&self.gauge.signals, number, self.stack_file if number else -1)
+        self.stacks.watch()
 
     def record_interrupt(self):
         """Record that Ctrl-C is ending this process."""

@@ -1,0 +1,24 @@
+"""Notes on exceptions, which leave their type and text unchanged.
+
+Add a note in the receiving process, because the pickle of some exceptions omits their notes.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+
+def add_note(error: BaseException, note: str) -> BaseException:
+    """Add the note unless it is empty or present, and return the error."""
+    with suppress(Exception):  # an exception's class may forbid new attributes
+        if note and note not in getattr(error, "__notes__", ()):
+            error.add_note(note)
+    return error
+
+
+def note_item(error: BaseException, position: int) -> BaseException:
+    """Name the item of a map that has failed, and return the error.
+
+    The note has the item's index in the input, and not its value, which may be a secret.
+    """
+    return add_note(error, f"raised for item {position} of the map, counted from 0")
