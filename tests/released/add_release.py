@@ -1,4 +1,4 @@
-"""Record the API and stored data of the installed release in a new fixture directory.
+"""Record the stored data of the installed release in a new fixture directory.
 
     add_release.py [NAME]     NAME defaults to the package version
 
@@ -14,6 +14,7 @@ import tempfile
 from pathlib import Path
 
 import history
+import outside
 
 import dsm_native as dsm
 
@@ -33,12 +34,14 @@ def add_release(name: str) -> None:
         folder = Path(scratch, "release")
         folder.mkdir()
         (folder / "commit.txt").write_bytes(history.git("rev-parse", "HEAD"))
-        (folder / "surface.txt").write_bytes(run("surface.py", "dump"))
         (folder / "paths.txt").write_bytes(run("paths.py"))
         run("stored.py", "make", folder / "checkpoint")
         run("services.py", folder)
-        run("data_directory.py", folder / "data")
+        with outside.copy_scripts() as scripts:
+            outside.run_script(scripts / "data_directory.py", folder / "data")
         run("frozen_files.py", folder / "frozen")
+        run("saved_objects.py", folder / "objects")
+        run("saved_tasks.py", folder / "tasks")
         shutil.copytree(folder, target)
     print(f"added {target}")
 

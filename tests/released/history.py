@@ -21,7 +21,7 @@ def git(*arguments: str) -> bytes:
 
 def releases() -> list[str]:
     """Return the name of each release's fixture directory, oldest first."""
-    names = [path.parent.name for path in HERE.glob("*/surface.txt")]
+    names = [path.parent.name for path in HERE.glob("*/paths.txt")]
     return sorted(names, key=lambda name: int(git("rev-list", "--count", commit_of(name))))
 
 

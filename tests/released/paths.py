@@ -17,7 +17,7 @@ import dsm_native as dsm
 
 PACKAGE = Path(dsm.__file__).parent
 # Their pickles are only sent between the processes of one running cluster.
-TRANSIENT = {"namespaces", "outcomes", "parcels", "payloads", "pickling", "memoize"}
+TRANSIENT = {"parcels", "payloads"}
 
 
 def path_of(thing: object) -> str:

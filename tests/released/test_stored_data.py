@@ -11,10 +11,12 @@ from pathlib import Path
 import data_directory
 import frozen_files
 import pytest
+import saved_objects
+import saved_tasks
 import services
 import stored
 from etcd_members import etcd
-from processes import await_removal, environment
+from processes import await_removal, environment, run
 
 import dsm_native as dsm
 
@@ -25,6 +27,22 @@ def each_release(file: str):
     paths = sorted(HERE.glob(f"*/{file}"))
     assert paths, file
     return pytest.mark.parametrize("path", paths, ids=lambda path: path.parent.name)
+
+
+def name_release(path: Path | None) -> str:
+    return path.parent.name if path else "checkout"
+
+
+def check_in_new_process(fixture, saved: Path | None, directory: Path) -> None:
+    """Check a copy of a release's directory, or else one that this version saves."""
+    if saved is None:
+        subprocess.run([sys.executable, fixture.__file__, directory], check=True)
+    else:
+        shutil.copytree(saved, directory)
+    source = f"import pathlib, sys, {fixture.__name__} as it; it.check(pathlib.Path(sys.argv[1]))"
+    result = run(source, str(directory), timeout=100, cwd=HERE)
+    assert result.returncode == 0, result.stderr
+    await_removal(fixture.NAME)
 
 
 def assert_complete(open_mapping) -> None:
@@ -47,6 +65,18 @@ def test_data_directories_of_this_version_and_each_release(tmp_path):
     for directory in tmp_path / "new", *copies:
         data_directory.check(directory)
         await_removal(data_directory.NAME)
+
+
+@pytest.mark.parametrize("path", [None, *HERE.glob("*/objects")], ids=name_release)
+def test_saved_records_errors_and_handles_work(path, tmp_path):
+    check_in_new_process(saved_objects, path, tmp_path / "data")
+
+
+@pytest.mark.parametrize("path", [None, *HERE.glob("*/tasks")], ids=name_release)
+def test_saved_tasks_of_a_script_resume(path, tmp_path):
+    if path and not saved_tasks.can_run(path):
+        pytest.skip("the tasks hold the bytecode of another Python version")
+    check_in_new_process(saved_tasks, path, tmp_path / "data")
 
 
 def test_frozen_files_of_this_version_and_each_release(tmp_path):
