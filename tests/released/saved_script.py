@@ -123,10 +123,6 @@ def use_handles(cluster, region, cache, lock, counter, _items):
         return cluster["greeting"], region["key"], cache["key"], counter.add(1)
 
 
-def use_file(file, _items):
-    return file.read()
-
-
 def set_currency(name):
     global currency
     currency = name
@@ -166,11 +162,7 @@ def submit_waiting(cluster, jobs):
     region, cache = cluster.region("prices"), cluster.cache("pages", maxsize=9)
     region["key"], cache["key"] = 1, 2
     handles = cluster, region, cache, cluster.lock("lock"), cluster.counter("visits")
-    with open("notes.txt", "w+") as file:
-        file.write("text")
-        file.seek(0)
-        tasks = {"file": jobs.submit(use_file, file, gate)}
-    tasks |= {
+    tasks = {
         "gate": gate,
         "classes": jobs.submit(use_classes, Basket(20, Size.LARGE), gate),
         "callable": jobs.submit(Scale(3), gate),

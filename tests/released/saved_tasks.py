@@ -28,7 +28,6 @@ RESULTS = {
     "memoized": (3, 3, 5, 2),
     "arrays": (40_000, [97, 98]),
     "handles": ("hello", 1, 2, 1),
-    "file": "text",
     "settings": "EUR",
     "causal": "post",
 }
@@ -58,6 +57,8 @@ def check_outcomes(cluster: dsm.Cluster) -> None:
     cluster.queue("gate").put([1, 2])
     assert {name: tasks[name].result(TIMEOUT_S) for name in RESULTS} == RESULTS
     assert sorted(cluster.queue("products").get(timeout=TIMEOUT_S) for _ in range(3)) == [0, 3, 6]
+    if "file" in tasks:  # only 0.8.0 has saved a task whose argument is a writable file
+        assert tasks["file"].result(TIMEOUT_S) == "text"
     basket = tasks["result"].result(0)
     assert (type(basket).__name__, basket.size.letter, basket.total) == ("Basket", "L", 30)
     for name, order in ("error", 7), ("late error", 8):
