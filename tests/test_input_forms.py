@@ -613,7 +613,7 @@ def test_unclear_paths_are_refused(c, form, tmp_path, monkeypatch):
     assert not os.listdir()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r", "\n \n"])
 def test_histories_as_editors_save_them(tmp_path, encoding, newline):
     line = (
@@ -629,6 +629,15 @@ def test_unreadable_histories_are_refused(tmp_path, data):
     (tmp_path / "history").write_bytes(data)
     with pytest.raises(testing.HistoryError):
         testing.read_history(tmp_path / "history")
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+def test_files_in_another_encoding_are_refused_with_that_cause(tmp_path, encoding):
+    (path := tmp_path / "file").write_text("pä ss\n", encoding)
+    with pytest.raises(testing.HistoryError, match="encoding is not UTF-8"):
+        testing.read_history(path)
+    with pytest.raises(dsm.UsageError, match="encoding of .* is not UTF-8"):
+        Access("user", f"password_file={path}").read_password()
 
 
 def test_etcd_addresses():
@@ -653,7 +662,7 @@ print(sorted({"numpy", "pandas", "datetime"} & {*sys.modules}))
     assert ran.stdout == "[]\n"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_etcd_files_may_be_in_the_home_directory_and_have_a_mark(encoding, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "password").write_bytes(" pä ss\r\n".encode(encoding))

@@ -159,25 +159,30 @@ def parse_input(data: bytes, *, raw: bool = False) -> Any:
     """Return the value for standard input: a JSON object or array, a string, or else bytes.
 
     Unless `raw` is set, a byte-order mark is dropped and CRLF becomes LF.
+
+    Raises:
+        UsageError: If the input is in UTF-16, and `raw` is not set.
     """
-    wide = not raw and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if not raw and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UsageError(
+            "cannot read standard input: its encoding is UTF-16; convert it to UTF-8, or pass "
+            "--raw to store its bytes"
+        )
     try:
-        text = data.decode("utf-16" if wide else "utf-8")
+        text = data.decode("utf-8" if raw else "utf-8-sig")
     except UnicodeDecodeError:
         return data
     if raw or "\0" in text:  # binary data can be valid UTF-8 by chance
-        return data if wide else text
-    text = text.removeprefix("\ufeff").replace("\r\n", "\n")
+        return data.decode()
+    text = text.replace("\r\n", "\n")
     container = _parse_json_container(text)
-    if container is not None:
-        return container
-    return data if wide and not (text and text.isascii() or text.endswith("\n")) else text
+    return text if container is None else container
 
 
 def find_json_error(source: str | bytes) -> str | None:
     """Return why input that resembles a JSON object or array was not read as one, or None."""
     if isinstance(source, bytes):
-        source = source.decode(json.detect_encoding(source), "replace")
+        source = source.decode("utf-8-sig", "replace")
     if not _JSON_LIKE.match(source):
         return None
     try:

@@ -6,7 +6,6 @@ effect without a restart.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import socket
@@ -120,9 +119,13 @@ class Access:
             return self._password
         try:
             if path := self._options.get("password_file"):
-                encoding = json.detect_encoding(Path(path).read_bytes())  # by byte-order mark
-                return Path(path).read_text(encoding).rstrip("\r\n")
+                return Path(path).read_text("utf-8-sig").rstrip("\r\n")
             return os.environ[PASSWORD_VARIABLE]
+        except UnicodeError:
+            raise AccessDeniedError(
+                f"cannot log in to etcd as {self.user!r}: the encoding of {path} is not UTF-8; "
+                "save the password as UTF-8"
+            ) from None
         except (OSError, ValueError, KeyError) as error:
             cause = "no password is given" if isinstance(error, KeyError) else error
             raise AccessDeniedError(

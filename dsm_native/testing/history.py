@@ -224,16 +224,17 @@ def write_history(path: AnyPath, operations: Iterable[Operation]) -> None:
 def numbered_lines(path: AnyPath, *, torn: bool = False) -> list[tuple[int, str]]:
     """Return the lines of a history file that are not blank, with their numbers.
 
-    The file may have a byte-order mark and any line ending. With `torn`, text after the last line
+    The file is UTF-8, with or without a byte-order mark. With `torn`, text after the last line
     ending is dropped, because a kill may have cut that record short.
     """
     with open(parse_path("path", path), "rb") as file:
         data = file.read()
-    encoding = json.detect_encoding(data)
     try:
-        text = codecs.getincrementaldecoder(encoding)().decode(data, final=not torn)
+        text = codecs.getincrementaldecoder("utf-8-sig")().decode(data, final=not torn)
     except UnicodeError as error:
-        raise HistoryError(f"{os.fsdecode(path)}: {error}; save the file as UTF-8") from error
+        raise HistoryError(
+            f"cannot read {os.fsdecode(path)}: its encoding is not UTF-8 ({error}); convert it"
+        ) from error
     lines = re.split(r"\r*\n|\r", text)[: -1 if torn else None]
     cleaned = (line.lstrip("\ufeff").strip() for line in lines)  # files may have been concatenated
     return [(number, line) for number, line in enumerate(cleaned, start=1) if line]

@@ -52,7 +52,7 @@ def test_json_that_cannot_be_represented_is_refused(text):
         parse_value(text)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_standard_input_as_editors_save_it(encoding, newline):
     def parse(text):
@@ -62,8 +62,13 @@ def test_standard_input_as_editors_save_it(encoding, newline):
     assert parse("é\n\n42\n") == "é\n\n42\n"
 
 
+def test_standard_input_in_utf_16_is_refused():
+    with pytest.raises(dsm.UsageError, match="encoding is UTF-16"):
+        parse_input("[1]".encode("utf-16"))
+
+
 def test_binary_and_raw_input_is_unchanged():
-    for data in (b"\xff\xfe", b"\xff\xfe\x00\x01", b"\x89PNG\r\n"):
+    for data in (b"\xff", b"\xfe\x00\x01", b"\x89PNG\r\n"):
         assert parse_input(data) == data
     assert parse_input(b"\0\r\n") == "\0\r\n"
     assert parse_input(b"\xef\xbb\xbf[1]\r\n", raw=True) == "\ufeff[1]\r\n"
