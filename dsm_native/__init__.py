@@ -30,11 +30,11 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
     __path__[0] = find_built_package(__path__[0])
     del find_built_package
 
-from dsm_native._base import aliases as _aliases  # also installs the former module paths
+from typing import TYPE_CHECKING, Any
+
 from dsm_native._base import fork_imports as _fork_imports  # noqa: F401 - a fork handler
 from dsm_native._native import hooks as _hooks
 from dsm_native._native import upstream as _upstream
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import (
     ArgumentTypeError,
     BrokenBarrierError,
@@ -151,20 +151,11 @@ if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor as ClusterExecutor
     from dsm_native.tasks.future import TaskFuture as TaskFuture
 
-    # Former names (_base/aliases).
-    AgreedRegion = ConsensusRegion
-    AgreedTransaction = ConsensusTransaction
-    AgreementStatus = ConsensusStatus
-    PassedMessage = TracedMessage
-
 __version__ = "0.8.0"
 
 # `open` and `zeros` are omitted, so that `import *` hides neither the built-in nor numpy's. So are
 # the classes that programs need only for annotations.
 __all__ = [
-    "AgreedRegion",
-    "AgreedTransaction",
-    "AgreementStatus",
     "AntiEntropyReport",
     "AnyPath",
     "ArgumentTypeError",
@@ -233,7 +224,6 @@ __all__ = [
     "NotOwnerError",
     "Notifier",
     "OutcomeUnknownError",
-    "PassedMessage",
     "Pool",
     "Queue",
     "QueueEmptyError",
@@ -341,8 +331,7 @@ _EXPORTS = (
     ("sync.queues", False, "Delivery Queue"),
     ("tasks.executor", False, "ClusterExecutor"),
     ("tasks.future", False, "TaskFuture"),
-    ("", False, "arrays attached backends cache checkpoints cluster health mp"),
-    ("", False, "nodes objects regions scale shipping stores sync tasks"),
+    ("", False, "mp scale stores"),
 )
 
 _hooks.register("attach", lambda: _import("cluster.cluster").attach)
@@ -369,12 +358,11 @@ def _import_core() -> None:
 
 
 def _load_name(name: str) -> Any:
-    current = _aliases.CLASSES.get(name, name)
     for module, is_core, names in _EXPORTS:
-        if current in names.split():
+        if name in names.split():
             if is_core:
                 _import_core()
-            value = getattr(_import(module), current) if module else _import(current)
+            value = getattr(_import(module), name) if module else _import(name)
             globals()[name] = value
             return value
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -14,13 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import math
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from cachelib import BaseCache
 
-from dsm_native._native import upstream
 from dsm_native._native.parsing import parse_seconds
 from dsm_native.cache.batches import (
     add_entry,
@@ -48,27 +46,6 @@ _COMPUTED_PREFIXES = "cachelib()"  # the cache whose keys are (result of key_pre
 KeyPrefix = str | Callable[[], str] | None
 
 
-def _flask_key_prefix(cache: Cache) -> KeyPrefix:
-    """Return CACHE_KEY_PREFIX for applications with CACHE_TYPE = "dsm_native.cachelib.Cache".
-
-    Flask-Caching passes no configuration to a backend with "cachelib" in its path, and no
-    application context is active. Only its stack frame has the prefix.
-    """
-    config = upstream.read_flask_caching_config(cache)
-    if config is None:
-        return None
-    if "CACHE_KEY_PREFIX" not in config:
-        warnings.warn(
-            "cannot read CACHE_KEY_PREFIX from this version of Flask-Caching, so applications on "
-            'one cluster may share pages; set CACHE_TYPE = "dsm_native.flask.Cache"',
-            RuntimeWarning,
-            stacklevel=3,
-        )
-        return None
-    prefix: KeyPrefix = config["CACHE_KEY_PREFIX"]
-    return prefix
-
-
 class Cache(BaseCache):
     """One cache for all workers of a host. cachelib's documentation describes its methods.
 
@@ -76,10 +53,10 @@ class Cache(BaseCache):
         cluster: The name of the cluster.
         default_timeout: Seconds until a value expires, as a number, a string such as "300" or a
             timedelta. 0 means never.
-        ignore_delete_many_errors: Accepted for Flask-Caching. `delete_many` has no such errors.
-        key_prefix: Each prefix has a separate cache, with its own bound. Defaults to
-            CACHE_KEY_PREFIX under Flask-Caching. A function is called for each operation, for
-            example to return the current tenant. Such prefixes share one cache and its bound.
+        ignore_delete_many_errors: Refused. Flask-Caching passes it, and withholds CACHE_KEY_PREFIX.
+        key_prefix: Each prefix has a separate cache, with its own bound. A function is called for
+            each operation, for example to return the current tenant. Such prefixes share one cache
+            and its bound.
         threshold: The most entries, as for cachelib's `SimpleCache`. 0 means no limit.
         **options: Keywords of `dsm_native.open` and `Cluster.cache`. With `evict=False`, a full
             store evicts none of the entries.
@@ -89,15 +66,20 @@ class Cache(BaseCache):
         self,
         cluster: str = "flask",
         default_timeout: Any = 300,
-        ignore_delete_many_errors: bool = True,
+        ignore_delete_many_errors: None = None,
         *,
         key_prefix: KeyPrefix = None,
         threshold: int = 0,
         **options: Any,
     ) -> None:
+        if ignore_delete_many_errors is not None:
+            raise UsageError(
+                "cannot use dsm_native.cachelib.Cache with ignore_delete_many_errors or as the "
+                "backend of Flask-Caching, which gives it no CACHE_KEY_PREFIX; omit that argument, "
+                'or set CACHE_TYPE = "dsm_native.flask.Cache"'
+            )
         super().__init__(default_timeout)
-        prefix = _flask_key_prefix(self) if key_prefix is None else key_prefix
-        self.key_prefix = prefix if callable(prefix) else str(prefix or "")
+        self.key_prefix = key_prefix if callable(key_prefix) else str(key_prefix or "")
         self._cluster = cluster
         self._options = {"maxsize": threshold, **options} if threshold else options
 

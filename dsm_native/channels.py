@@ -55,8 +55,6 @@ _SENT_AT = struct.Struct("d")  # precedes the pickle of a message
 _CREATOR = re.compile(r"dsm-(\d{1,9})!")  # the pid in a name from `new_channel`
 _SHARDS = 32  # cache entries per group; each maps channels to the end of their membership
 _OPEN_MAX = 16_384  # channels that a layer keeps open between calls
-# A name from `new_channel` of a release without references, whose workers may still be running.
-_FORMER_NAME = re.compile(r"dsm-\d+![0-9a-f]{24}$")
 _DIRECT, _GROUPS, _INLINE = 0, 1, pickle.PROTO[0]  # the byte after the time: a store, or a pickle
 _INLINE_BYTES_MIN, _INLINE_BYTES_MAX = 128, 4096
 _SPLIT_BYTES_MIN, _SPLIT_MEMBERS_MIN = 16_384, 8  # below these, copying strings is cheaper
@@ -214,7 +212,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         backlog = self._drop_stale(inbox, limit)[1]
         if backlog >= self.get_capacity(channel):
             raise ChannelFull(channel)
-        if _fits_inline(data, backlog) or _FORMER_NAME.search(channel):
+        if _fits_inline(data, backlog):
             inbox.put(_SENT_AT.pack(time.monotonic()) + data)
             return
         store = self._store(_DIRECT)
@@ -342,8 +340,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             if missed and _has_creator_exited(channel):
                 self._set_membership(group, channel, 0.0)
             elif not backlog or backlog < self.get_capacity(channel):
-                is_former = channel[-25:-24] == "!" and _FORMER_NAME.search(channel)
-                (copied if is_former else inboxes).append(inbox)
+                inboxes.append(inbox)
         if len(inboxes) == 1 and _fits_inline(data, self._drop_stale(inboxes[0], limit)[1]):
             copied.append(inboxes.pop())
         if inboxes:

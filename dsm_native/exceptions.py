@@ -7,8 +7,7 @@ file handles them unchanged.
 from __future__ import annotations
 
 import threading
-
-from dsm_native._typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 
 class DSMError(Exception):
@@ -88,11 +87,11 @@ class CounterOverflowError(DSMError, OverflowError):
 
 
 class ClockOffsetError(DSMError, ValueError):
-    """Never raised, because all processes share one clock. The name exists for compatibility."""
+    """Never raised, because all processes share one clock. Stored pickles may name it."""
 
 
 class ClockOverflowError(DSMError, OverflowError):
-    """Never raised, because all processes share one clock. The name exists for compatibility."""
+    """Never raised, because all processes share one clock. Stored pickles may name it."""
 
 
 class VersionConflictError(DSMError):
@@ -155,21 +154,18 @@ class ReplicaBehindError(DSMError, TimeoutError):
     """
 
     def __init__(
-        self, message: str = "", *, replica: int = 0, node: int = 0, records: int = 0, seat: int = 0
+        self, message: str = "", *, replica: int = 0, node: int = 0, records: int = 0
     ) -> None:
         super().__init__(message)
-        self.replica = replica or seat
+        self.replica = replica
         self.node = node
         self.records = records
 
-    @property
-    def seat(self) -> int:
-        """The former name of `replica`."""
-        return self.replica
-
-    @seat.setter
-    def seat(self, replica: int) -> None:
-        self.replica = replica
+    def __setstate__(self, state: dict[str, Any] | None) -> None:
+        fields = dict(state or {})
+        if "seat" in fields:  # the name of `replica` in stored pickles
+            fields["replica"] = fields.pop("seat")
+        super().__setstate__(fields)
 
 
 class UnreachableError(DSMError, ConnectionError):

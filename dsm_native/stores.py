@@ -22,6 +22,7 @@ from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._native.values import stored_names
 from dsm_native._native.values.literals import parse_literal
 from dsm_native._native.values.pickles import call_copying
 from dsm_native.exceptions import UsageError
@@ -200,7 +201,7 @@ class SQLite(_Store):
         if not rows:
             raise KeyError(key)
         ((value, pickled),) = rows
-        return pickle.loads(value) if pickled else value
+        return stored_names.loads(value) if pickled else value
 
     def __setitem__(self, key: Any, value: Any) -> None:
         self._write(_REPLACE, (_key(key), *_value(value)))
@@ -226,12 +227,12 @@ class SQLite(_Store):
             query = f"SELECT key, value, pickled FROM {self._name} ORDER BY key LIMIT 1"
             for key, value, pickled in connection.execute(query).fetchall():
                 connection.execute(f"DELETE FROM {self._name} WHERE key = ?", (key,))
-                return _decode_key(key), pickle.loads(value) if pickled else value
+                return _decode_key(key), stored_names.loads(value) if pickled else value
         raise KeyError(f"table {self.table!r} is empty")
 
     def _pairs(self) -> Iterator[tuple[Any, Any]]:
         for key, value, pickled in self._scan("key, value, pickled"):
-            yield _decode_key(key), pickle.loads(value) if pickled else value
+            yield _decode_key(key), stored_names.loads(value) if pickled else value
 
     def __contains__(self, key: object) -> bool:
         return bool(self._run("SELECT 1 FROM {table} WHERE key = ?", (_key(key),))[0])
@@ -311,7 +312,7 @@ class Redis(_Store):
         if not keys:
             return {}
         found = zip(keys, self._client.mget([*map(self._name, keys)]), strict=True)
-        return {key: pickle.loads(value) for key, value in found if value is not None}
+        return {key: stored_names.loads(value) for key, value in found if value is not None}
 
     def __getitem__(self, key: Any) -> Any:
         return self.load_many([key])[key]
@@ -339,7 +340,7 @@ class Redis(_Store):
         for name in self._scan():
             value, _deleted = self._client.pipeline().get(name).delete(name).execute()
             if value is not None:
-                return self._key_of(name), pickle.loads(value)
+                return self._key_of(name), stored_names.loads(value)
         raise KeyError(f"no key starts with {self.prefix!r}")
 
     def _scan(self) -> Iterator[bytes]:

@@ -149,7 +149,7 @@ def shared() -> Iterator[dsm.Cluster]:
     with dsm.Cluster(nodes=3, replication_factor=2, name=fresh, stripes=64) as opened:
         yield opened
         report = opened.check()
-        assert report.clean, report.texts
+        assert report.clean, report.messages
     await_removal(fresh)
 
 

@@ -74,7 +74,7 @@ def check_results(cluster: dsm.Cluster, folder: Path, seed: int) -> int:
     verdict = check_linearizable([*history, *final])
     assert verdict, f"DSM_KILL_SEED={seed}: {verdict}"
     report = cluster.check()
-    assert report.clean, (seed, report.texts)
+    assert report.clean, (seed, report.messages)
     return len(history)
 
 

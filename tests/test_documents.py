@@ -23,7 +23,6 @@ from processes import ROOT, await_removal, environment
 
 import dsm_native as dsm
 from dsm_native import cli, prometheus, testing
-from dsm_native._base.aliases import CLASSES
 from dsm_native.health.metrics import exposition
 from dsm_native.regions.region import DirectRegion
 
@@ -198,7 +197,7 @@ def test_every_public_name_is_in_the_reference():
         re.findall(r"^\.\. (?:auto\w+|py:class|py:data):: dsm_native\.([\w.]+)", reference, re.M)
     )
     of_cluster = {f"Cluster.{name}" for name in dir(dsm.Cluster) if not name.startswith("_")}
-    assert {"open", *dsm.__all__, *of_cluster} - set(CLASSES) <= documented
+    assert {"open", *dsm.__all__, *of_cluster} <= documented
 
 
 def test_the_readme_is_short():

@@ -42,7 +42,7 @@ with dsm.open(sys.argv[1], stripes=64) as cluster:
 
     cluster.cache("pages", store=store, write="back", flush_delay=0.01)["home"] = 1
     eventually(lambda: store == {"home": 1})
-    live = cluster.cache("live", live=True, copies="update")
+    live = cluster.cache("live", live=True, on_change="update")
     live["home"] = [1]
     assert live["home"] == [1]
 

@@ -339,6 +339,6 @@ REASONS = {
     "EtcdCounter.* EtcdQueue.* HostsPool.*": REMOTE,
     "SQLite.* Redis.*": STORE,
     "Cache.transact* ReplicatedRegion.transact*": REFUSED,
-    "Memoized.* Delivery.give_back TaskFuture.set_* TransactionRegion.__enter__": INDIRECT,
+    "Memoized.* TaskFuture.set_* TransactionRegion.__enter__": INDIRECT,
     "prometheus.*.collect prometheus.*.labels prometheus.Metric.add_sample": INDIRECT,
 }

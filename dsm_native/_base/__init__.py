@@ -1,1 +1,1 @@
-"""Internal support code for the other packages: validation, aliases, threads and cleanup."""
+"""Internal support code for the other packages: validation, threads and cleanup."""

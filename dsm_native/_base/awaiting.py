@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._native import steady_time as time
 from dsm_native._native.primitives.event_loops import RUN_S, TaskWait, running
 from dsm_native._native.primitives.listener import KeyWatch, Watch
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.waiting import wait_version
-from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dsm_native._native.primitives.turns import Turn

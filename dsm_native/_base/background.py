@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable
+from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerHandle
@@ -19,7 +20,6 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native._typing import Any
 from dsm_native.exceptions import DSMError
 
 REGION = OWN_REGIONS + "background failures"  # (pid, start time, step) -> first, due and error

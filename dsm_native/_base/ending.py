@@ -4,8 +4,7 @@ The process that is about to stop a cluster asks the nodes, and then the actors,
 finalizer may still call. It waits for each group within a time limit, and kills no process. A
 worker that has finished stays until the stop, so that no process replaces it.
 
-All state is in file locks on the control segment, so a kill withdraws a request or an answer. A
-process of an earlier release takes no part, and delays no other.
+All state is in file locks on the control segment, so a kill withdraws a request or an answer.
 """
 
 from __future__ import annotations

@@ -17,10 +17,10 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Hashable
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.values.pickles import get_pid
-from dsm_native._typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import _socket
 import socket
+from typing import Any
 
 from dsm_native._base.threads import green
-from dsm_native._typing import Any
 
 
 class _Socket(_socket.socket):

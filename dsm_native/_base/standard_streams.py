@@ -8,8 +8,7 @@ import sys
 from _thread import get_ident
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-
-from dsm_native._typing import Any
+from typing import Any
 
 _resetting: set[int] = set()  # the threads within `resetting_forked_buffers`
 

@@ -10,6 +10,7 @@ import os
 import re
 import sys
 import threading
+from typing import Any
 
 from dsm_native._base import stale_segments
 from dsm_native._base.cgroups import processors as processors
@@ -25,7 +26,6 @@ from dsm_native._native.parsing import (
     parse_size,
 )
 from dsm_native._native.regions.reader import LEVELS
-from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
 STRIPES = 1024

@@ -9,15 +9,16 @@ from __future__ import annotations
 import io
 import sys
 import weakref
-from _pickle import Pickler, Unpickler
+from _pickle import Pickler
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 from dsm_native._base.threads import importing
 from dsm_native._native.hooks import resolve
+from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import reducers
-from dsm_native._typing import Any
 
 COPIED_BYTES_WARNING = 1 << 20  # native code has the same number as MEASURED_BYTES_MIN
 _CHECKS_MAX = 64  # for each power of two, so that a data set of large values is not read slowly
@@ -38,7 +39,7 @@ class Sizes:
         return self.pickled + self.copied > max(self.shared, COPIED_BYTES_WARNING)
 
 
-class _MeasuringUnpickler(Unpickler):
+class _MeasuringUnpickler(stored_names.Unpickler):
     """Gives the same result as `pickle.loads`, and notes the arrays that it opens."""
 
     def __init__(self, stream: bytes, buffers: list[memoryview]) -> None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 import sys
 import weakref
+from typing import Any
 
 from dsm_native._native.values.script_names import frozen_names
-from dsm_native._typing import Any
 
 # A name in a pickle: SHORT_BINUNICODE, the length, the qualified name, MEMOIZE and STACK_GLOBAL.
 # The pattern starts with the name, because the search for a literal prefix is the fastest.

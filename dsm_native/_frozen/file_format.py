@@ -12,13 +12,13 @@ import os
 import stat
 import struct
 import sys
+from typing import Any
 
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor, is_on_nfs
 from dsm_native._native.frozen import frozen
 from dsm_native._native.hooks import resolve
 from dsm_native._native.values.script_names import frozen_names
-from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import DiskFile, reducers
 from dsm_native.exceptions import CorruptError, NewerFormatError, SystemCallError, UsageError
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import io
 import sys
 from _pickle import PickleBuffer, Pickler
+from typing import Any
 
 from dsm_native._frozen.unpickling import load_pickle
 from dsm_native._native import upstream
 from dsm_native._native.frozen.frozen import View, locate_view
 from dsm_native._native.values.dtypes import dtype_of, text_of
 from dsm_native._native.values.pickles import reducers
-from dsm_native._typing import Any
 from dsm_native.arrays.shared_views import set_attributes
 from dsm_native.exceptions import NestingTooDeepError, ValueTypeError
 

@@ -22,8 +22,7 @@ from dsm_native._frozen.fullness import has_lost_data
 from dsm_native._frozen.streams import open_stream
 from dsm_native._frozen.unpickling import check_complete
 from dsm_native._native.frozen import frozen
-from dsm_native._native.values.pickled_names import pickled_names
-from dsm_native._native.values.script_names import frozen_names
+from dsm_native._native.values.script_names import frozen_names, pickled_names
 from dsm_native.exceptions import CorruptError, SystemCallError, ValueTypeError
 
 _IMAGE_OFFSET = 4096  # so that a block of the image needs only one page

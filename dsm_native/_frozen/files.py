@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
 
 from dsm_native._base.log import inform, warn
 from dsm_native._frozen.build_options import BuildOptions
@@ -23,7 +24,6 @@ from dsm_native._frozen.sources import (
 from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
 from dsm_native._native.parsing import AnyPath, is_path, parse_path
-from dsm_native._typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 from dsm_native.exceptions import (
     ArgumentTypeError,
     CorruptError,
@@ -32,8 +32,6 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
-    from typing import Literal
-
     from dsm_native._frozen.drafts import Draft
     from dsm_native._frozen.file_writer import Contents
 

@@ -11,6 +11,7 @@ import contextlib
 import mmap
 import os
 import sys
+from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from dsm_native._base.log import warn
@@ -22,10 +23,8 @@ from dsm_native._native.arrays.files import find_address
 from dsm_native._native.frozen import frozen
 from dsm_native._native.frozen.frozen import Image, View, locate_view, open_image, open_view
 from dsm_native._native.huge_pages import SharedMapping
-from dsm_native._native.values.pickled_names import pickled_names
-from dsm_native._native.values.script_names import frozen_names
+from dsm_native._native.values.script_names import frozen_names, pickled_names
 from dsm_native._native.values.view import PinnedBuffer, offset_of, private
-from dsm_native._typing import Any
 from dsm_native.arrays import shared_views
 from dsm_native.arrays.memory_files import (
     DiskFile,

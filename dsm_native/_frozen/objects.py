@@ -19,6 +19,7 @@ from dsm_native._frozen.build_files import BuildFile
 from dsm_native._frozen.copies import Sizes, find_base, import_warnings
 from dsm_native._native import containers, upstream
 from dsm_native._native.frozen.frozen import StandIn, View
+from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import call_copying
 from dsm_native.arrays.memory_files import ALIGNMENT, allocate, find_extent
 from dsm_native.arrays.shared_views import extend_process_start, set_attributes, view_read_only
@@ -87,7 +88,7 @@ class Splitter(pickle.Pickler):
         return _Part, (len(self.parts) - 1,)
 
 
-class Joiner(pickle.Unpickler):
+class Joiner(stored_names.Unpickler):
     """Unpickles the output of a `Splitter`, given its parts."""
 
     parts: list[Any]

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
 from dsm_native._native.frozen.frozen import Image, StandIn
 from dsm_native._native.values.pickles import expect_path_views, is_copying
-from dsm_native._typing import Any
 from dsm_native.exceptions import DSMError, UsageError
 
 RETAINED_FILES_MAX = 64  # each has a descriptor

@@ -11,10 +11,10 @@ import os
 import sys
 from collections.abc import Iterable, Iterator
 from types import FunctionType
+from typing import Any
 
 from dsm_native._frozen.file_format import read_status
 from dsm_native._frozen.sources import Comparison, Record, Source, record_sources
-from dsm_native._typing import Any
 
 Module = tuple[str, str, Record]  # the name, the path and the record
 

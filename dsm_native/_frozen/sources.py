@@ -14,11 +14,11 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from dsm_native._frozen.file_format import hash_file, open_regular, read_status
 from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import hash_bytes
-from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
 # The hash and the stamp are None if the content is unknown.

@@ -15,10 +15,10 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
+from typing import Any
 
 from dsm_native._native.frozen import frozen
-from dsm_native._native.values import record_codec
-from dsm_native._typing import Any
+from dsm_native._native.values import record_codec, stored_names
 from dsm_native.exceptions import CorruptError, DSMError, ValueTypeError
 
 _RECORD = b"\x80\x05\x80\x05"
@@ -203,7 +203,7 @@ class _PlainUnpickler(Unpickler):
     find_class = staticmethod(_find_plain)
 
 
-class _TrustingUnpickler(Unpickler):
+class _TrustingUnpickler(stored_names.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         """Also find the modules that have another name here than in the writer."""
         try:

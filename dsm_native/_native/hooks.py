@@ -7,25 +7,21 @@ process imports only the modules that it needs.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any, Literal, TypeAlias
 
-from dsm_native._typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from typing import Literal, TypeAlias
-
-    Hook: TypeAlias = Literal[
-        "attach",  # dsm_native.attach
-        "open",  # dsm_native.open
-        "publish_main_names",  # publishes definitions of `__main__` to the nodes
-        "frozen_images",  # the module that stores the bytes of frozen containers
-        "copies",  # the module that measures how much of a stored object a reader copies
-        "copy_warnings",  # the module that chooses the remedy for such a copy
-        "frozen_pickles",  # the module that loads the pickles of frozen files
-        "sessions",  # the module that registers the handovers of locks and queues
-        "message_class",  # the type of the messages that a user's protocol receives
-        "saved caches",  # the module that describes caches for a checkpoint
-        "saved tasks",  # the module that carries detached tasks through a restart
-    ]
+Hook: TypeAlias = Literal[
+    "attach",  # dsm_native.attach
+    "open",  # dsm_native.open
+    "publish_main_names",  # publishes definitions of `__main__` to the nodes
+    "frozen_images",  # the module that stores the bytes of frozen containers
+    "copies",  # the module that measures how much of a stored object a reader copies
+    "copy_warnings",  # the module that chooses the remedy for such a copy
+    "frozen_pickles",  # the module that loads the pickles of frozen files
+    "sessions",  # the module that registers the handovers of locks and queues
+    "message_class",  # the type of the messages that a user's protocol receives
+    "saved caches",  # the module that describes caches for a checkpoint
+    "saved tasks",  # the module that carries detached tasks through a restart
+]
 
 _loaders: dict[Hook, Callable[[], Any]] = {}
 _loaded: dict[Hook, Any] = {}

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import contextlib
 from _thread import get_ident as get_ident
+from typing import Any
 
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.upstream import read_frames
-from dsm_native._typing import Any
 from dsm_native.exceptions import DSMError
 
 Taker = tuple[int, Any]  # a pid, and a thread or an asyncio task

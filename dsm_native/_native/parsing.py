@@ -14,9 +14,9 @@ import operator
 import os
 import sys
 from collections.abc import Collection
+from typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 
 from dsm_native._native import steady_time as time
-from dsm_native._typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 from dsm_native.exceptions import ArgumentTypeError, UsageError
 
 # The public types of arguments. Each lists the forms that the parser of its kind accepts.
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     Duration: TypeAlias = float | timedelta | timedelta64 | SupportsFloat | FixedOffset
 else:
-    Duration = Any  # `typing.get_type_hints` needs the name, and the imports above are slow
+    Duration = Any  # the imports above are slow
 
 _SIZE = r"(?ai)(\d{1,40}(?:_\d{1,40}){0,9})?(?:\.(\d{0,40}))?(?:e\+?(\d\d?))?(?:([kmgt])i?)?b?"
 _LENIENT_COUNTS = ("chunksize", "retries")  # programs pass `retries=False` and `chunksize=1e3`

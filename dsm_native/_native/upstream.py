@@ -31,13 +31,11 @@ import operator
 import os
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-
-from dsm_native._typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING:
     from types import FrameType
-    from typing import NoReturn
 
 SYMBOLS = {
     "atexit:_clear": "Pool does not fork.",
@@ -511,27 +509,6 @@ def create_index(kind: Any, labels: Any, name: Any) -> Any:
     if hasattr(kind, "_simple_new"):
         return kind._simple_new(labels, name)
     return kind(labels, dtype=labels.dtype, name=name)
-
-
-def read_flask_caching_config(backend: Any) -> Any:
-    """Return the settings of the Flask-Caching code that is constructing `backend`.
-
-    They are a local variable of its frame. The result is None if other code constructs the backend,
-    and empty if that variable is gone.
-    """
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and not _is_method_of(backend, frame):
-        frame = frame.f_back
-    while frame is not None and _is_method_of(backend, frame):  # subclasses' constructors
-        frame = frame.f_back
-    if frame is None or frame.f_globals.get("__name__", "").partition(".")[0] != "flask_caching":
-        return None
-    config = frame.f_locals.get("config")
-    return config if isinstance(config, Mapping) else {}
-
-
-def _is_method_of(instance: Any, frame: FrameType) -> bool:
-    return frame.f_locals.get("self") is instance
 
 
 def logger_of_socketio(manager: Any) -> Any:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterator
-
-from dsm_native._typing import TypeVar
+from typing import TypeVar
 
 Member = TypeVar("Member")
 

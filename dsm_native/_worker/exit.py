@@ -322,8 +322,7 @@ class ActorExit(Exit):
             self._await_stop,
             self._leave,
         )
-        if not self._archives:  # an earlier release would kill it soon after this
-            self._actor.announce_finish()
+        self._actor.announce_finish()
 
     def limit(self) -> None:
         """Kill this process when its time is up, shortly after a waiting client would."""

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native import upstream
 from dsm_native._native.parsing import Count
-from dsm_native._typing import defer_imports
 from dsm_native.arrays.geometry import checked_shape
 from dsm_native.arrays.memory_files import allocate, allocate_untouched
 from dsm_native.arrays.shared_views import extend_process_start
@@ -18,8 +17,6 @@ from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
     import numpy as np
-else:
-    defer_imports(globals(), "np")
 
 
 def zeros(

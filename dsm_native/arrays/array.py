@@ -24,7 +24,6 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_state, node_table
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.values.dtypes import dtype_of
-from dsm_native._typing import defer_imports
 from dsm_native.arrays.blocks import Reading, Writing
 from dsm_native.arrays.geometry import TILE_BYTES, Tile, checked_shape, geometry_of, rows_of
 from dsm_native.arrays.indexing import close_gaps, find_runs, split_index
@@ -43,8 +42,6 @@ if TYPE_CHECKING:
     import numpy as np
 
     from dsm_native.arrays.interop import ArraySegment, Notifier
-else:
-    defer_imports(globals(), "ArraySegment Notifier np")
 
 PAGE_COPY_BYTES_MIN = 1 << 16  # below this, choosing the method costs more than it saves
 GAP_BYTES_MAX = 1 << 16  # a snapshot copies this many bytes faster than it plans to skip them

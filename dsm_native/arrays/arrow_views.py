@@ -6,9 +6,9 @@ The usual reducers of these types compact or serialize a column first, which wou
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 from dsm_native._native import containers, upstream
-from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import Extent, find_extent
 
 

@@ -6,11 +6,11 @@ import re
 import sys
 from collections.abc import Mapping, Sequence, Set
 from itertools import chain
+from typing import Any
 
 import numpy as np
 
 from dsm_native._base.log import warn
-from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
 _REMEDY = (

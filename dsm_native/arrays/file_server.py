@@ -18,11 +18,11 @@ import socket
 import struct
 from contextlib import closing
 from posix import urandom
+from typing import Any
 
 from dsm_native._base.threads import Thread
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.forks import call_in_child
-from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import files, get_live
 
 _NUMBER, _CREDENTIALS = struct.Struct("i"), struct.Struct("iII")

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.aliases.names import public
 from dsm_native._native.parsing import Count, as_integer
 from dsm_native._native.values.dtypes import text_of
 from dsm_native.exceptions import UsageError
@@ -24,7 +23,6 @@ PAGE_BYTES = 4096
 DATA_BYTES_MAX = 1 << 46
 
 
-@public
 @dataclass(frozen=True)
 class Tile:
     """A tile's number, row index, assigned node and version.

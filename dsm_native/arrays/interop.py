@@ -16,7 +16,6 @@ from typing import Any, Literal
 
 import numpy as np
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native.arrays.array_notifier import Registration
 from dsm_native.exceptions import ClosedError, KeyNotFoundError, SystemCallError, UsageError
@@ -58,7 +57,6 @@ class UntrackedSharedMemory(SharedMemory):
         return methodcaller("open"), (self._location,)
 
 
-@public
 @dataclass(frozen=True)
 class ArraySegment:
     """The location of an array's elements in POSIX shared memory. See `Array.shared_memory`.
@@ -109,7 +107,6 @@ def _define_semaphore() -> Any:
     return Semaphore
 
 
-@public
 class Notifier:
     """A named POSIX semaphore that is posted when an array changes. See `Array.notifier`.
 

@@ -27,6 +27,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from posix import urandom
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.standard_streams import move_above_streams
@@ -38,7 +39,6 @@ from dsm_native._native.arrays.files import (
     read_available_bytes,
 )
 from dsm_native._native.huge_pages import SharedMapping
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import SystemCallError
 
 if TYPE_CHECKING:

@@ -13,12 +13,12 @@ import contextlib
 import os
 import sys
 import weakref
+from typing import Any
 
 from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._base.retention import poll_hidden
 from dsm_native._native.arrays.files import OwnedDescriptor, are_descriptors_hidden
 from dsm_native._native.forks import call_in_child
-from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import (
     DISK_PREFIX,
     DiskFile,

@@ -20,11 +20,11 @@ import weakref
 from functools import partial
 from multiprocessing import util
 from types import CodeType, FrameType, FunctionType, MethodType
+from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import checksum
-from dsm_native._typing import Any
 
 _UNTOUCHED = -1
 _REPEATED_BYTES = 1 << 16  # the most that a repeated check reads

@@ -12,11 +12,11 @@ import sys
 import weakref
 from collections.abc import Callable
 from functools import cache, partial
+from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._native import upstream
 from dsm_native._native.arrays.files import find_address
-from dsm_native._typing import Any
 from dsm_native.arrays.arrow_views import refer_to_columns
 from dsm_native.arrays.memory_files import (
     DiskFile,

@@ -10,9 +10,9 @@ import io
 import pickle
 import sys
 from functools import partial
+from typing import Any
 
 from dsm_native._base.log import warn
-from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import Extent, by_address, find_extent
 
 

@@ -34,6 +34,7 @@ from dsm_native._native.caches.cache import PRESENT, Entry
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.stalls import is_in_step, is_still_stalled, must_stall, raise_stall
+from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import call_copying
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.storage import NO_VALUE
@@ -267,7 +268,7 @@ def _complete(cache: Cache[Any, Any], batches: RegionCore) -> None:
     keys = batches.get((cache._index, "keys"), ())
     try:
         expires, pickled = batches[cache._index, "values"]
-        for key, value in zip(keys, pickle.loads(pickled), strict=True):
+        for key, value in zip(keys, stored_names.loads(pickled), strict=True):
             cache.put(key, value, ttl=max(expires - cache._now(), 1e-9))
     except LockTimeoutError:
         raise

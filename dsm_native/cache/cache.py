@@ -13,7 +13,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar, cast, overload
 
 from dsm_native import attached
-from dsm_native._base.aliases.names import public
 from dsm_native._base.log import warn
 from dsm_native._base.validation import check_count, check_level, check_lock_timeout
 from dsm_native._native.caches.cache import PRESENT
@@ -25,7 +24,6 @@ from dsm_native._native.regions.reader import adopt_native_methods
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._native.waiting import busy_lines
-from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
 from dsm_native.cache.entry import CHANGE, Times, writers_of
@@ -52,13 +50,10 @@ from dsm_native.regions.transaction import pause
 
 if TYPE_CHECKING:
     from dsm_native.sync.channels import Channel
-else:
-    defer_imports(globals(), "Channel")
 
 T = TypeVar("T")
 
 
-@public
 class CacheInfo(NamedTuple):
     """Statistics in the form that `functools.lru_cache` uses.
 

@@ -24,7 +24,6 @@ from dsm_native._base.validation import check_name
 from dsm_native._native.caches.cache import Calls, call_key
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import missing
-from dsm_native._typing import defer_imports
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
@@ -33,8 +32,6 @@ from dsm_native.exceptions import ClusterNotFoundError, KeyTypeError, UsageError
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
-else:
-    defer_imports(globals(), "ClusterLike")
 
 P = ParamSpec("P")
 R = TypeVar("R")

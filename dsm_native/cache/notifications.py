@@ -11,7 +11,6 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.threads import Thread
 from dsm_native._native.stalls import StalledError, is_in_step
 from dsm_native._native.waiting import busy_lines
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
 _SLICE_S = 0.5
 
 
-@public
 class CacheMessage(NamedTuple):
     """A notification from `Cache.messages`.
 

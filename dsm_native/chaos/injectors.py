@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dsm_native._native import steady_time as time
-from dsm_native.cluster import Cluster
+from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import NodeLostError, UsageError
 from dsm_native.health.reports import NodeInfo
 

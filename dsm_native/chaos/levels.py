@@ -15,7 +15,7 @@ from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
-from dsm_native.cluster import Cluster
+from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,

@@ -18,7 +18,6 @@ from functools import partial
 from operator import index
 from typing import Any
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.spare_nodes import spare_nodes
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
@@ -36,20 +35,12 @@ from dsm_native.checkpoints.everything import COUNTS, ImageSaver, Summary, match
 from dsm_native.checkpoints.frames import BEGIN, END, GENS, REGIONS, FrameWriter
 from dsm_native.checkpoints.losses import describe_losses, find_losses
 from dsm_native.checkpoints.scope import saves_everything
+from dsm_native.checkpoints.sizing import review_need
 from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
 from dsm_native.regions.consensus_transaction import DECISIONS, held
 from dsm_native.sync.channel_numbers import describe_log
 
-try:
-    from dsm_native.checkpoints.sizing import review_need
-except ImportError:  # a running process of release 0.6.0 must still save after an upgrade in place
 
-    def review_need(handle: Handle) -> int:
-        """Report the size as unknown."""
-        return 0
-
-
-@public
 @dataclass(frozen=True)
 class CheckpointReport:
     """The result of `Cluster.checkpoint`.

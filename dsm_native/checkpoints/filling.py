@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dsm_native._base.aliases.names import public
 from dsm_native._native.cluster.check import lost_stripes
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_filled
@@ -20,7 +19,6 @@ from dsm_native.checkpoints.saved import SavedCheckpoint
 from dsm_native.exceptions import DSMError
 
 
-@public
 @dataclass(frozen=True)
 class FillReport:
     """The result of `Cluster.recover_from`.

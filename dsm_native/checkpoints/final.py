@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import Any
 
 from dsm_native._base.threads import is_in_hub, sleep
-from dsm_native._typing import Any
 
 _POLL_S = 0.005
 

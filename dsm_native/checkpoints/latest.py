@@ -1,8 +1,4 @@
-"""The control header's record of the checkpoint that a cluster last wrote or was restored from.
-
-A running process of release 0.5.0 may import this module after an upgrade in place, so it uses only
-names that this release's `header` had.
-"""
+"""The control header's record of the checkpoint that a cluster last wrote or was restored from."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ OFFSET = header.DIRECTORY_OFFSET - RECORD.size
 
 
 class Latest(NamedTuple):
-    """The record. Release 0.5.0 does not write it, and leaves zeros.
+    """The record, which holds zeros until the first checkpoint or restore.
 
     Attributes:
         number: The checkpoint's number in its directory.

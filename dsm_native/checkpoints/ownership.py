@@ -16,7 +16,7 @@ from typing import Any
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, NAME
 from dsm_native._lifetime import header
-from dsm_native._native.arrays import files  # a running 0.6.0 lacks `may_chown`, and must save
+from dsm_native._native.arrays.files import may_chown
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.directory import (
     CHECKPOINT_FILE,
@@ -180,7 +180,7 @@ def create_for_user(handle: Handle, path: str, target: str) -> None:
 
 
 def _may_give(user: int) -> bool:
-    return user != 0 and not os.geteuid() and files.may_chown()
+    return user != 0 and not os.geteuid() and may_chown()
 
 
 def _find_user(path: str) -> int:

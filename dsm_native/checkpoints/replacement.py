@@ -28,7 +28,6 @@ from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.checkpoints.frames import FRAME_HEAD_BYTES, frame_head
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.directory import (
-    is_current,
     read_manifest,
     sync_directory,
     write_generation,
@@ -43,7 +42,6 @@ from dsm_native.checkpoints.ownership import (
     read_newest,
     refuse_if_superseded,
 )
-from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.set_aside import has_unrestored, set_all_aside, set_strays_aside
 from dsm_native.exceptions import CorruptError
 from dsm_native.sync.channel_numbers import describe_log
@@ -82,7 +80,7 @@ def is_as_left(descriptor: int, path: str) -> bool:
     latest, newest = read_latest(descriptor), read_newest(path)
     is_own = newest.get("cluster") == read_cluster(descriptor)
     if latest.file and is_own and newest["monotonic"] > latest.written_at:
-        return True  # its writer was killed after the commit, or runs release 0.5.0
+        return True  # its writer was killed after the commit
     if not has_latest(descriptor, path):
         return False
     is_newest = bool(newest.get("number", 0) <= latest.number)
@@ -92,18 +90,12 @@ def is_as_left(descriptor: int, path: str) -> bool:
     return bool(newest.get("taken_at", 0) * 1e9 < header.read(descriptor, "config.created_ns"))
 
 
-def is_replaced(handle: Handle, cut: Cut, path: str) -> bool:
+def is_replaced(handle: Handle, path: str) -> bool:
     """Inside `writing`, return whether an unused cluster's directory holds other data."""
     descriptor = handle.descriptor
     if is_empty(path) or is_as_left(descriptor, path):
         return False
-    if read_latest(descriptor).file or has_unrestored(handle, path):
-        return True
-    # Release 0.5.0 does not name its latest checkpoint, but a saved cluster equals that one.
-    if saves_everything(handle):
-        return not header.is_unsaved(descriptor) and not is_current(handle, cut, path, True)
-    saved_at = header.read_seconds(descriptor, "saved_at")
-    return bool(read_newest(path).get("taken_at", saved_at) < saved_at - 0.001)
+    return bool(read_latest(descriptor).file) or has_unrestored(handle, path)
 
 
 def is_continued(handle: Handle, state: dict[str, Any]) -> bool:
@@ -192,11 +184,11 @@ def _is_partial(descriptor: int, path: str) -> bool:
     return not read_newest(path) and not any(one.found for one in list_checkpoints(path))
 
 
-def choose_target(handle: Handle, cut: Cut, path: str, restores: bool) -> str:
+def choose_target(handle: Handle, path: str, restores: bool) -> str:
     """Inside `writing`, return the directory in which a scheduled checkpoint harms no backup."""
     descriptor = handle.descriptor
     if restores and may_get_backup(handle, path):
-        target, is_other = name_own_set(descriptor, path), is_replaced(handle, cut, path)
+        target, is_other = name_own_set(descriptor, path), is_replaced(handle, path)
         if is_other or _is_partial(descriptor, path):
             if not is_other:
                 warn(

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from typing import IO, Any, NamedTuple, Protocol
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS, check_count
 from dsm_native._native.checkpoints.frames import (
     FRAME_HEAD_BYTES,
@@ -56,7 +55,6 @@ class HasHandle(Protocol):
     _handle: Handle
 
 
-@public
 class SavedObject(NamedTuple):
     """One object in a checkpoint.
 

@@ -1,8 +1,8 @@
 """The schedule that a cluster with periodic checkpoints stores, and the saves that follow it.
 
 Any process may be the last to leave, so each must know the directory. The first directory stays for
-the cluster's life. The schedule is in the control header, so it survives the loss of a node. With
-`restore=True`, a region repeats it, where earlier releases read it.
+the cluster's life. The schedule is in the control header, so it survives the loss of a node. A
+region repeats it to record `restore=True`, or a path that is too long for the header.
 _lifetime/rules.py says when a cluster is saved and when it is removed.
 
 The process that ends a cluster saves it again after the stop, if others could still write.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+from typing import Any
 
 from dsm_native._base.ending import release_workers
 from dsm_native._base.log import warn
@@ -23,7 +24,6 @@ from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._typing import Any
 from dsm_native.checkpoints.final import retry_if_interrupted
 from dsm_native.checkpoints.visits import attach_reader, count_finished_visits, mark_saved
 from dsm_native.exceptions import (
@@ -217,7 +217,6 @@ def end_cluster(handle: Handle, has_writers: bool) -> None:
         handle.unlink()
 
 
-# A running guard of an earlier release imports the next two functions from this module.
 def save_as_visitor(name: str, saved_at: int | None = None) -> None:
     """Save a cluster without keeping it alive.
 

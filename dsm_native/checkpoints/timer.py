@@ -92,7 +92,7 @@ def _try_to_save(
                 remove_pending(path)
             return is_filled
         user = find_recipient(handle, path)
-        path = choose_target(handle, cut, path, restores)
+        path = choose_target(handle, path, restores)
         with contextlib.suppress(CorruptError, OSError):
             last = next(valid_manifests(path), None)
             is_own = last is not None and last.cluster == f"{cut.identity[0]:016x}"

@@ -316,7 +316,6 @@ def _add_trials(commands: Any, common: argparse.ArgumentParser) -> None:
     demo.add_argument(
         "--height", type=int, default=1600, help="height of the picture in pixels (default: 1600)"
     )
-    demo.add_argument("--files", type=int, help="index this many source files instead of drawing")
     bench = add("bench", _bench, "measure common calls on this machine")
     bench.add_argument("--nodes", type=int, default=4, help="number of nodes (default: 4)")
     _add_chaos(commands, common)

@@ -21,8 +21,7 @@ from dsm_native._base import stale_segments
 from dsm_native._base.validation import NODES_MAX, check_count, processors
 from dsm_native._native import steady_time as time
 from dsm_native.cli.output import emit
-from dsm_native.cluster import Cluster
-from dsm_native.cluster.cluster import current
+from dsm_native.cluster.cluster import Cluster, current
 
 PICTURE = "demo.picture"
 HEIGHT_MAX, ROUNDS = 20_000, 400  # the picture's height; iterations until a point counts as inside
@@ -110,11 +109,6 @@ def _bars(times: dict[str, float]) -> Iterator[str]:
 def run(arguments: argparse.Namespace) -> int:
     """Run the demo and print its report. Return 0 if everything matched and nothing was left."""
     nodes = check_count("--nodes", arguments.nodes, 1, NODES_MAX)
-    if arguments.files is not None:
-        from dsm_native.cli.demo_index import run_index
-
-        files = check_count("--files", arguments.files, 1, 1 << 30)
-        return run_index(arguments, nodes, files, Killer)
     height = check_count("--height", arguments.height, 2 * BAND, HEIGHT_MAX)
     for line in () if arguments.json else _expected(nodes, height):
         print(line, flush=True)

@@ -30,7 +30,7 @@ from dsm_native.checkpoints.schedule import (
     save_if_scheduled,
 )
 from dsm_native.checkpoints.visits import attach_reader
-from dsm_native.cluster import Cluster
+from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as join
 from dsm_native.cluster.residents import awaiting_residents
 from dsm_native.cluster.settings import keep_until_stopped

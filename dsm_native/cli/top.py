@@ -10,7 +10,7 @@ from dsm_native._base.printable import escape_line
 from dsm_native._base.validation import check_seconds
 from dsm_native._native import steady_time as time
 from dsm_native.cli.output import emit
-from dsm_native.cluster import Cluster
+from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.health.stats import (
     lag_text,

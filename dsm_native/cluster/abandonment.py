@@ -40,8 +40,8 @@ def measure_abandonment(name: str, may_restore: bool) -> float | None:
             return None
         used_at, is_same_job = header.read_last_use(control, os.fsencode(find_job()))
         now = time.monotonic()
-        if not used_at:  # releases up to 0.7.0 have no record
-            return now - ends + linger if 0 < ends <= now else None
+        if not used_at:  # no opener has recorded a use
+            return None
         has_expired = 0 < ends <= now or now - used_at > max(linger, ABANDONED_S)
         if has_expired or not (linger or is_same_job):
             return now - used_at

@@ -135,10 +135,9 @@ def open_cache_of(
     known = _opened.get(identity)
     if known is not None and not known[0]._handle.closed:
         return known[0]
-    keywords = {*CacheSettings._fields, "copies"} - {"replication_factor"}  # that is the cluster's
+    keywords = {*CacheSettings._fields} - {"replication_factor"}  # that is the cluster's
     settings = {key: value for key, value in options.items() if key in keywords}
-    fields = {key: settings[key] for key in settings.keys() - {"copies"}}
-    valid = CacheSettings(**fields).validated()
+    valid = CacheSettings(**settings).validated()
     storage = Storage(valid.store, valid._asdict())
     check = partial(check_write_strategy, name=cache, settings=valid, storage=storage)
     check(None)

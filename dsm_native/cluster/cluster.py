@@ -14,6 +14,7 @@ import contextlib
 import os
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
@@ -35,7 +36,6 @@ from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_wi
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._native.weak_set import WeakSet
-from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
 from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
@@ -62,8 +62,6 @@ if TYPE_CHECKING:
     from dsm_native.checkpoints.loss_filler import LossFiller
     from dsm_native.dashboard.server import Dashboard
     from dsm_native.health.detection import Detection
-else:
-    defer_imports(globals(), "Dashboard Detection LossFiller")
 
 DEFAULT_REGION = "default"
 FINALIZER_PRIORITY = -1000  # runs after the other finalizers of `multiprocessing`

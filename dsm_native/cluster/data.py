@@ -10,12 +10,12 @@ import functools
 import os
 import warnings
 from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import RegionReader
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
     CorruptError,
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from dsm_native.health.links import Links
     from dsm_native.regions.clock import Clock
     from dsm_native.regions.sessions import Session
-else:
-    defer_imports(globals(), "Array Cache Clock EllipsisType Links Session")
 
 
 def expiring_regions(handle: Handle) -> list[str]:
@@ -54,12 +52,6 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 def _check_cache_keywords(name: str, settings: dict[str, Any]) -> None:
     """Report the keywords of `Data.cache` that would have no effect."""
-    copies = settings.get("copies")
-    if copies is not None and settings.get("on_change", copies) != copies:
-        raise UsageError(
-            f"cannot open cache {name!r} with both on_change={settings['on_change']!r} and its "
-            f"former name copies={copies!r}; pass only on_change"
-        )
     if settings.get("flush_delay", 1.0) != 1.0 and settings.get("write") is None:
         warnings.warn(
             f"cache {name!r} does not write back, so flush_delay has no effect; pass "
@@ -264,7 +256,6 @@ class Data(ClusterState):
         live: bool = False,
         on_change: str = "invalidate",
         replication_factor: Count | None = None,
-        copies: str | None = None,
     ) -> Cache[Any, Any]:
         """Open or create a cache: a region whose values are loaded, expire and are evicted.
 
@@ -299,7 +290,6 @@ class Data(ClusterState):
                 ("invalidate"), or at once by a thread ("update").
             replication_factor: Replicas of each entry, at most the cluster's. Defaults to 1, and to
                 the cluster's for `write="back"`.
-            copies: The former name of `on_change`.
 
         Returns:
             The cache. Annotate it as `Cache[key type, value type]` for type checkers.
@@ -312,8 +302,6 @@ class Data(ClusterState):
         from dsm_native.cache.settings import CacheSettings
 
         settings = CacheSettings(*(given[field] for field in CacheSettings._fields))
-        if copies is not None:
-            settings = settings._replace(on_change=copies)
         with self._recording_refusal():
             cache = self._caches[name] = open_cache(self._handle, name, settings)
         return cache

@@ -11,6 +11,7 @@ import contextlib
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
 from dsm_native._base.deadline import deadline_after
@@ -40,7 +41,6 @@ from dsm_native._native.cluster.nodes import (
     weigh_node,
 )
 from dsm_native._native.parsing import Count, Duration, Size, as_real
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.launch import require_interpreter
@@ -55,8 +55,6 @@ from dsm_native.nodes.lifetimes import (
 if TYPE_CHECKING:
     from dsm_native._native.cluster.ring import HashRing
     from dsm_native.health.reports import Rebalance
-else:
-    defer_imports(globals(), "HashRing Rebalance")
 
 POLL_S = 0.005
 IDLE_REPLY_S = 0.5  # the time that an idle node gets to answer
@@ -404,11 +402,3 @@ def _wait(done: Callable[[], bool], timeout: float | None) -> bool:
             return False
         time.sleep(POLL_S)
     return True
-
-
-def __getattr__(name: str) -> Any:
-    if name == "Rebalance":  # existing pickles name this module
-        from dsm_native.health import reports
-
-        return reports.Rebalance
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

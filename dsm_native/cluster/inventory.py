@@ -12,7 +12,6 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import stale_segments
-from dsm_native._base.aliases import RETIRED_COUNTERS, with_former
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native.cluster.census import list_records, measure_objects
 from dsm_native._native.cluster.check import counters
@@ -78,7 +77,7 @@ def take_inventory(cluster: Cluster) -> dict[str, Any]:
         "primitives": dict(Counter(kind for _, kind, _, _ in records)),
         **cluster._resident_stats(),
         "queued_detached_tasks": _list_queued_tasks(handle),
-        "recovery": with_former(counters(handle)) | RETIRED_COUNTERS,
+        "recovery": counters(handle),
     }
     return stats | _account_for_memory(handle, stats, records, files)
 

@@ -120,8 +120,8 @@ def _remove_replaced(name: str, control: int, path: str) -> None:
     with contextlib.closing(attach_reader(name)) as handle:
         if not schedule.restores_from(handle, path):
             return
-        with writing(handle, path, timer.FINAL_TIMEOUT_S) as cut:
-            if not replacement.is_replaced(handle, cut, path):
+        with writing(handle, path, timer.FINAL_TIMEOUT_S):
+            if not replacement.is_replaced(handle, path):
                 return
         keep_memory = f"to keep the data in memory, run `mv {path} {path}.other`"
         has_workers = not count_finished_visits(handle)  # which keep it from counting as saved
@@ -152,8 +152,7 @@ def _is_latest(control: int, path: str, state: dict[str, Any]) -> bool:
     """Return whether a checkpoint's header is that of the cluster's last save."""
     if state.get("cluster") != replacement.read_cluster(control):
         return False
-    number = read_latest(control).number  # 0 in release 0.5.0
-    return not number or (state["number"] >= number and replacement.is_as_left(control, path))
+    return state["number"] >= read_latest(control).number and replacement.is_as_left(control, path)
 
 
 def _remove_other_layout(name: str, control: int, path: str, is_unused: bool) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_flag, check_lock_timeout
 from dsm_native._native.parsing import AnyPath, Duration
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.data import Data
 from dsm_native.cluster.nodes import Nodes
 from dsm_native.exceptions import NodeLostError
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from dsm_native.checkpoints.filling import FillReport
     from dsm_native.health.losses import LossReport
     from dsm_native.health.reports import CheckReport
-else:
-    defer_imports(globals(), "CheckReport CheckpointReport FillReport LossReport")
 
 
 class Maintenance(Data, Nodes):

@@ -11,11 +11,11 @@ setting that fixes the structure is refused if it differs. Unpickling changes no
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.cluster.members import limit_dead_holders
 from dsm_native._native.parsing import Count, Duration
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 from dsm_native.health.log import log_setting
@@ -27,10 +27,6 @@ if TYPE_CHECKING:
     from dsm_native.sync.channels import Channel
     from dsm_native.sync.locks import Condition, Event, Lock, Semaphore
     from dsm_native.sync.queues import Queue
-else:
-    defer_imports(
-        globals(), "AtomicArray Barrier Channel Condition Counter Event Lock Queue Semaphore"
-    )
 
 
 class NamedObjects(ClusterState):

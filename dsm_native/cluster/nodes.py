@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.aliases import with_former
 from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import suspected, watching
 from dsm_native._native.cluster.nodes import WEIGHT_ONE, node_table
 from dsm_native._native.parsing import Count
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 from dsm_native.health.subscription import Subscription
@@ -22,8 +21,6 @@ if TYPE_CHECKING:
     from dsm_native.health.failures import Failure, NodeEvent
     from dsm_native.health.injection import Faults
     from dsm_native.health.reports import NodeInfo
-else:
-    defer_imports(globals(), "Detection Failure Faults NodeEvent NodeInfo")
 
 _NO_PROCESS: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
 
@@ -100,7 +97,7 @@ class Nodes(ClusterState):
                     "tasks_queued": queued,
                     "tasks_running": running,
                     **self._handle.usage(info.id),
-                    **with_former(scrubbed(self._handle, info.id)),
+                    **scrubbed(self._handle, info.id),
                 }
         return results
 

@@ -11,6 +11,7 @@ import contextlib
 import warnings
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING, Any, Never, overload
 
 from dsm_native import attached
 from dsm_native._base.per_process import declare_lock
@@ -26,7 +27,6 @@ from dsm_native._base.validation import (
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload
 from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.abandonment import measure_abandonment, record_opening, report_abandonment
@@ -45,14 +45,10 @@ from dsm_native.nodes.thread_limits import THREADS_MAX
 from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:
-    from typing import Never
-
     from dsm_native.checkpoints.request import SavingRequest
     from dsm_native.etcd.application import Application
     from dsm_native.etcd.url import EtcdURL
     from dsm_native.health.detection import Detection
-else:
-    defer_imports(globals(), "Application Detection Never")
 
 RETRY_S = 0.001
 CHECKPOINT_LOCK = "\0checkpoints"  # held by the process that takes the periodic checkpoints

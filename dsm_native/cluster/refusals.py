@@ -11,12 +11,12 @@ import os
 import sys
 from posix import urandom
 from types import FrameType
+from typing import Any
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster import members
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
 STARTUP_S = 10.0  # a process that was attached for longer has used the cluster

@@ -7,13 +7,13 @@ import math
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.checkpoints.scope import has_held_tasks
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import ClosedError, DSMError
@@ -21,8 +21,6 @@ from dsm_native.exceptions import ClosedError, DSMError
 if TYPE_CHECKING:
     from dsm_native.residents.actors import Actor
     from dsm_native.residents.detached import DetachedFuture
-else:
-    defer_imports(globals(), "Actor DetachedFuture")
 
 Instance = TypeVar("Instance")
 

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from dsm_native._base.aliases.names import public, with_aliases
 from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.frames import record_at
@@ -55,7 +54,7 @@ from dsm_native.checkpoints.read_ahead import read_ahead
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.checkpoints.set_aside import record_source
 from dsm_native.checkpoints.sizing import explaining_misfit
-from dsm_native.cluster import Cluster
+from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.health.detection import Detection
@@ -412,7 +411,6 @@ def _restore_one(
     return cluster
 
 
-@public
 @dataclass(frozen=True)
 class VerifyReport:
     """The result of `verify`.
@@ -437,7 +435,6 @@ class VerifyReport:
         return not self.problems
 
 
-@with_aliases
 def verify(source: Any, on_file: Callable[[str], object] | None = None) -> VerifyReport:
     """Check every byte of a checkpoint without starting a cluster.
 

@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import Callable
 from functools import cache, partial
+from typing import TYPE_CHECKING, Any, cast
 
 from dsm_native import attached
 from dsm_native._base import ending
@@ -17,7 +18,6 @@ from dsm_native._lifetime import header, rules
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import set_linger
-from dsm_native._typing import TYPE_CHECKING, Any, cast, defer_imports
 from dsm_native.checkpoints import schedule
 from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.scope import saves_everything
@@ -35,8 +35,6 @@ from dsm_native.nodes.lifetimes import ensure_guard
 
 if TYPE_CHECKING:
     from dsm_native.checkpoints.timer import CheckpointTimer
-else:
-    defer_imports(globals(), "CheckpointTimer")
 
 _OMITTED_KINDS = ("counter", "atomic", "queue")
 _NAMES_MAX = 8

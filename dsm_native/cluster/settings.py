@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from dsm_native._base import stale_segments
 from dsm_native._base.log import warn
@@ -29,7 +30,6 @@ from dsm_native._lifetime import rules
 from dsm_native._native.cluster.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.cluster.members import set_linger, sizes, watching
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
-from dsm_native._typing import Any
 from dsm_native.attached import MP_STORE_FILE
 from dsm_native.checkpoints.schedule import save_as_visitor
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from dsm_native._native.weak_set import WeakSet
-from dsm_native._typing import TYPE_CHECKING, defer_imports
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle
@@ -15,9 +16,6 @@ if TYPE_CHECKING:
     from dsm_native.tasks.nesting import Subtasks
     from dsm_native.tasks.scheduler import Scheduler
     from dsm_native.tasks.submitter import Submitter
-else:
-    defer_imports(globals(), "Cache Submitter Handle Refusals Region Scheduler")
-    defer_imports(globals(), "Subscription Subtasks Supervisor weakref")
 
 
 class ClusterState:

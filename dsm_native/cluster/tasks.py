@@ -10,6 +10,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable
 from operator import length_hint
+from typing import TYPE_CHECKING, Any, Literal, TypeGuard, TypeVar, overload
 
 from dsm_native import attached
 from dsm_native._base import ending
@@ -17,7 +18,6 @@ from dsm_native._base.per_process import declare_lock
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_flag, check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.health.log import WARNING, get_logger
@@ -25,15 +25,11 @@ from dsm_native.regions.region import Region
 from dsm_native.shipping.import_guard import enclosing
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
-    from typing import Literal, TypeGuard
-
     from dsm_native.residents.detached import DetachedExecutor
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
     from dsm_native.tasks.scheduler import Scheduler
     from dsm_native.tasks.submitter import Submitter
-else:
-    defer_imports(globals(), "ClusterExecutor DetachedExecutor TaskFuture")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

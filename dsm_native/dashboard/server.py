@@ -39,7 +39,6 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count
 from dsm_native._native.weak_set import WeakSet
-from dsm_native._typing import defer_imports
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.page import Page, frame
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
@@ -48,8 +47,6 @@ from dsm_native.prometheus import generate_latest
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
-else:
-    defer_imports(globals(), "ClusterLike")
 
 ADDRESS = "127.0.0.1"
 HOSTS = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d*)?", re.I)  # ssh forwards ::1 too

@@ -17,7 +17,6 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from dsm_native import attached
-from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.validation import (
@@ -30,7 +29,6 @@ from dsm_native._base.validation import (
 )
 from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration, Size, as_choice
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.alternatives import explain_missing
 from dsm_native.etcd.counter import EtcdCounter
@@ -54,8 +52,6 @@ if TYPE_CHECKING:
     from dsm_native.regions.call_threads import CallThreads
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
-else:
-    defer_imports(globals(), "ClusterExecutor TaskFuture")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -574,7 +570,6 @@ def _create_threads(url: str, timeout_s: float) -> CallThreads:
     return CallThreads(redact(url), timeout_s, UnreachableError)
 
 
-@pickled_as("dsm_native.backends.application")
 def _region_again(
     application: Application, name: str, level: str, allow_pickle: bool
 ) -> EtcdRegion:
@@ -613,7 +608,6 @@ def open_application(
         return application
 
 
-@pickled_as("dsm_native.backends.application")
 def arrive(url: str, host_name: str, timeout_s: float, token: bytes) -> Application:
     """Unpickle an application with its session token. Stored pickles name this function."""
     application = _applications.get((url, host_name))

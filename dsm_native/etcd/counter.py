@@ -6,8 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.parsing import Count
-from dsm_native._native.regions.mapping_arguments import ONE, choose_amount, plain_amount
-from dsm_native._typing import defer_imports
+from dsm_native._native.regions.mapping_arguments import plain_amount
 from dsm_native.etcd.contention import Turnstile, pace_attempts
 from dsm_native.etcd.keyspace import (
     delete_request,
@@ -23,8 +22,6 @@ from dsm_native.regions.counters import add_to_counter, fits_counter
 
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application
-else:
-    defer_imports(globals(), "Application")
 
 
 class EtcdCounter:
@@ -62,11 +59,10 @@ class EtcdCounter:
                     break
         return previous
 
-    def add(self, difference: Count = ONE, *, delta: Count | None = None) -> int:
+    def add(self, delta: Count = 1) -> int:
         """Add to the counter atomically.
 
         Args:
-            difference: The former name of `delta`, and its positional form.
             delta: The amount to add. Defaults to 1.
 
         Returns:
@@ -76,7 +72,7 @@ class EtcdCounter:
             CounterOverflowError: If the sum leaves the signed 64-bit range. Nothing was changed.
             UsageError: If the amount is not a signed 64-bit int.
         """
-        amount = self._check("add to", choose_amount(difference, delta))
+        amount = self._check("add to", plain_amount(delta))
         return self._update(lambda value: add_to_counter(self.name, value, amount)) + amount
 
     def get(self) -> int:

@@ -31,7 +31,6 @@ from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.regions.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
@@ -57,8 +56,6 @@ from dsm_native.regions.sessions import process_clocks
 
 if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway
-else:
-    defer_imports(globals(), "Gateway")
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 5.0
 TAKEOVER_POLL_S = 0.2  # how often a process checks whether the host has a follower

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm_native._base.validation import check_seconds
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
 from dsm_native.exceptions import (
     ClosedError,
@@ -25,8 +24,6 @@ from dsm_native.exceptions import (
 
 if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway
-else:
-    defer_imports(globals(), "Gateway")
 
 PROCESS_LEASE_S = 10
 RENEWALS = 3  # per TTL

@@ -20,7 +20,6 @@ from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, parse_seconds
 from dsm_native._native.tasks.completion import Taken
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, LostError, seconds_left
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native.exceptions import (
@@ -36,8 +35,6 @@ from dsm_native.regions.key_lock import limit_of
 
 if TYPE_CHECKING:
     from dsm_native.etcd.region import EtcdRegion
-else:
-    defer_imports(globals(), "EtcdRegion")
 
 LEASE_S = 10
 ATTEMPT_S = 3 * REQUEST_S  # so that one attempt outlasts an election, even with a timeout of 0
@@ -250,8 +247,7 @@ class EtcdLock(Taken):
         return f"<EtcdLock {self._key!r}{where}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Earlier releases can unpickle a lock that is not reentrant.
-        return EtcdLock, (self._region, self._key, *([True] if self.reentrant else []))
+        return EtcdLock, (self._region, self._key, self.reentrant)
 
 
 class LockHold:

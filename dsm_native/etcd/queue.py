@@ -13,7 +13,6 @@ from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native import open_items
 from dsm_native._native.parsing import Count, Duration, optional_timeout
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.items import check_item, decode_item, encode_item
 from dsm_native.etcd.keyspace import object_prefix
 from dsm_native.etcd.queue_store import Claim, QueueState, QueueStore
@@ -42,7 +41,6 @@ if TYPE_CHECKING:
 
     Item = typing_extensions.TypeVar("Item", default=Any)
 else:
-    defer_imports(globals(), "Application")
     Item = TypeVar("Item")
 
 

@@ -30,7 +30,6 @@ from functools import partial
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.contention import Turnstile, pace_attempts
 from dsm_native.etcd.expiry import Pair, list_pairs
 from dsm_native.etcd.gateway import GoneError
@@ -49,8 +48,6 @@ from dsm_native.sync.locks import agree
 
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application
-else:
-    defer_imports(globals(), "Application")
 
 SETTINGS, TAIL, HEAD, DONE = "state:settings", "state:tail", "state:head", "state:done"
 TAKEN, HOLDER = "state:taken:", "state:holder:"

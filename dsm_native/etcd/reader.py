@@ -10,7 +10,6 @@ from dsm_native._native.parsing import Duration
 from dsm_native._native.regions.pending_writes import complete_pending
 from dsm_native._native.regions.prefixes import Prefix
 from dsm_native._native.regions.reader import RegionReader
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
@@ -32,8 +31,6 @@ from dsm_native.regions.region import Key, Region, Value
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application
     from dsm_native.regions.call_threads import CallThreads
-else:
-    defer_imports(globals(), "Application")
 
 T = TypeVar("T")
 KEYS_PER_PAGE, VALUES_PER_PAGE = 1000, 64  # a value may have 1 MiB

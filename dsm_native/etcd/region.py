@@ -16,7 +16,7 @@ from typing import Any
 from dsm_native._base.validation import check_level, check_lock_timeout, redact
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
-from dsm_native._native.regions.mapping_arguments import ONE, choose_amount
+from dsm_native._native.regions.mapping_arguments import plain_amount
 from dsm_native._native.regions.pending_writes import complete_pending, watch_reads
 from dsm_native._native.regions.prefixes import Prefix
 from dsm_native.etcd.expiry import grant_lease, remove_overdue
@@ -335,9 +335,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
     def add(
         self,
         key: Any,
-        difference: Count = ONE,
+        delta: Count = 1,
         *,
-        delta: Count | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
@@ -349,19 +348,17 @@ class EtcdRegion(EtcdReader[Key, Value]):
         Returns:
             The new value.
         """
-        difference = choose_amount(difference, delta)
+        delta = plain_amount(delta)
         check_level(consistency)
-        if type(difference) is not int:
-            raise ValueTypeError(
-                f"cannot add a {type(difference).__qualname__} to {key!r}; pass an int"
-            )
-        if not fits_counter(difference):
+        if type(delta) is not int:
+            raise ValueTypeError(f"cannot add a {type(delta).__qualname__} to {key!r}; pass an int")
+        if not fits_counter(delta):
             raise UsageError(
-                f"cannot add {difference} to {key!r}: it does not fit a signed 64-bit counter"
+                f"cannot add {delta} to {key!r}: it does not fit a signed 64-bit counter"
             )
 
         def add_delta(value: Any) -> int:
-            return add_to_counter(key, value, difference)
+            return add_to_counter(key, value, delta)
 
         counters: EtcdRegion[Any, Any] = self
         return int(EtcdRegion.apply(counters, key, add_delta, default=0, timeout=timeout)[0])

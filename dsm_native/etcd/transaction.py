@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout, redact
 from dsm_native._native.parsing import Duration
-from dsm_native._typing import defer_imports
 from dsm_native.etcd.expiry import read_unexpired
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
@@ -35,8 +34,6 @@ from dsm_native.regions.transaction import TransactionBlock, TransactionSteps
 
 if TYPE_CHECKING:
     from dsm_native.etcd.region import EtcdRegion
-else:
-    defer_imports(globals(), "EtcdRegion")
 
 
 class _State:

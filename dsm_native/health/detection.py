@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import check_count, check_flag
 from dsm_native._native.parsing import Count, Duration, as_choice, as_milliseconds
 from dsm_native.exceptions import UsageError
@@ -18,7 +17,6 @@ from dsm_native.health.presets import DETECTIONS, pack_settings, unpack_settings
 _MS_MAX = 3_600_000
 
 
-@public
 @dataclass(frozen=True, eq=False)
 class Detection:
     """When an unresponsive node counts as hung. All times are in milliseconds.

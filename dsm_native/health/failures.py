@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from dsm_native._base.aliases.names import current_value, public
 from dsm_native._base.exit_status import signal_name
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import Reader, oldest
+from dsm_native._native.values import stored_names
 
 KINDS = dict(enumerate((  # dsm_event_kind in csrc/node/event.h
     "joined", "suspected", "cleared", "fenced", "dead", "repaired", "exited", "replaced",
@@ -26,7 +26,6 @@ MISSED = "missed"
 DEATHS = {"dead": "node", "client_dead": "client", "owner_dead": "owner"}
 
 
-@public
 @dataclass(frozen=True)
 class NodeEvent:
     """An event in a cluster. Its `kind` is one of these:
@@ -91,8 +90,9 @@ class NodeEvent:
     checkpoint: int | None = None
     checkpoint_at: float | None = None
 
+    __setstate__ = stored_names.rename_fields(found="detected_by")
 
-@public
+
 @dataclass(frozen=True)
 class Failure:
     """A process that exited without detaching, or a loss of objects.
@@ -136,6 +136,8 @@ class Failure:
     checkpoint: int | None = None
     checkpoint_at: float | None = None
 
+    __setstate__ = stored_names.rename_fields(found="detected_by")
+
     def __str__(self) -> str:
         if self.member == "objects":
             return f"{self.lost:,} objects lost, {self.filled:,} filled from a checkpoint"
@@ -152,7 +154,7 @@ def event_of(entry: dict[str, Any] | int, sequence: int) -> NodeEvent:
     """Decode an event from the core. An int is a count of missed events."""
     if isinstance(entry, int):
         return NodeEvent(sequence, 0.0, MISSED, amount=entry)
-    kind = current_value(KINDS.get(entry["kind"], f"kind {entry['kind']}"))
+    kind = KINDS.get(entry["kind"], f"kind {entry['kind']}")
     copied_fields = ("sequence", "node", "incarnation", "pid", "amount", "bytes", "stripes")
     return NodeEvent(
         when=entry["realtime_ns"] / 1e9,

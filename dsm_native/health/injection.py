@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from dsm_native._base.aliases.names import current_name, current_value, public
 from dsm_native._base.stale_segments import FOLDER, segment_of
 from dsm_native._base.validation import check_count, check_flag, check_node, check_seconds
 from dsm_native._native import steady_time as time
@@ -37,7 +36,6 @@ EXIT_POLL_S, EXIT_TIMEOUT_S = 0.0005, 30.0
 RECOVERY_POLL_S = 0.005
 
 
-@public
 @dataclass(frozen=True)
 class Damage:
     """The corruption that `Faults.corrupt` or `Faults.corrupt_object` caused.
@@ -189,7 +187,7 @@ class Faults:
             NodeLostError: If the segment has been unlinked.
         """
         self._check_enabled()
-        area = current_value(as_choice(area, AREAS))
+        area = as_choice(area, AREAS)
         if area not in AREAS:
             raise UsageError(f"area must be one of {', '.join(map(repr, AREAS))}, not {area!r}")
         node, size = check_node(self._handle, node), parse_size("size", size)
@@ -210,7 +208,7 @@ class Faults:
             _check_range(offset, size, end)
         generator = random.Random(seed)
         with self._open_segment(node) as file:
-            ranges = list(_allocated_ranges(file, *self._area_bounds(current_name(area))))
+            ranges = list(_allocated_ranges(file, *self._area_bounds(area)))
             total = sum(end - start for start, end in ranges)
             if not total:
                 raise UsageError(

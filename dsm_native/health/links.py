@@ -11,18 +11,17 @@ from collections.abc import Iterable, Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Any
 
-from dsm_native._base.aliases.names import with_aliases
 from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._base.validation import check_node
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.parsing import Count, Duration, Size, as_milliseconds, parse_size
 from dsm_native._native.replication.groups import DELAY_US_MAX, heal_links, link_of, set_link
+from dsm_native._native.values import stored_names
 from dsm_native.exceptions import UsageError
 from dsm_native.health.injection import Faults
 
 
-@with_aliases
 @dataclass(frozen=True)
 class Link:
     """The state of the link from one node to another.
@@ -42,6 +41,8 @@ class Link:
     loss: float = 0.0
     repeat: float = 0.0
     cut: bool = False
+
+    __setstate__ = stored_names.rename_fields(width="bandwidth")
 
     def __str__(self) -> str:
         parts = (

@@ -12,6 +12,7 @@ import contextlib
 import os
 import sys
 import weakref
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import unit
 from dsm_native._base.stale_segments import control_of
@@ -19,7 +20,6 @@ from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError
 from dsm_native.health.subscription import Subscription
 from dsm_native.health.throttling import HAS_HIGH_LIMIT, avert_throttling

@@ -4,7 +4,6 @@ Creating a cluster with a preset needs only this module. It therefore avoids `de
 import of `dataclasses` is slow.
 """
 
-from dsm_native._base.aliases.names import current_name, current_value
 from dsm_native._native.parsing import as_choice
 from dsm_native.exceptions import UsageError
 
@@ -18,20 +17,20 @@ DETECTIONS = {
 
 
 def check_recovery(value: object) -> str:
-    """Return a recovery strategy, given by either name, or raise UsageError."""
-    value = current_value(as_choice(value, RECOVERIES))
-    if isinstance(value, str) and current_name(value) in RECOVERIES:
+    """Return a recovery strategy, or raise UsageError."""
+    value = as_choice(value, RECOVERIES)
+    if isinstance(value, str) and value in RECOVERIES:
         return value
     raise UsageError(f"recovery must be {', '.join(map(repr, RECOVERIES))}, not {value!r}")
 
 
 def pack_settings(detection: tuple[int, ...], recovery: str, faults: bool) -> tuple[int, ...]:
     """Return the numbers that `Handle.create` stores in dsm_detection_shm."""
-    return (*detection, RECOVERIES[current_name(recovery)], int(faults))
+    return (*detection, RECOVERIES[recovery], int(faults))
 
 
 def unpack_settings(numbers: tuple[int, ...]) -> tuple[tuple[int, ...], str, bool]:
     """Reverse `pack_settings`."""
     *detection, recovery, faults = numbers
     names = {number: name for name, number in RECOVERIES.items()}
-    return tuple(detection), current_value(names[recovery]), bool(faults)
+    return tuple(detection), names[recovery], bool(faults)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from dsm_native._base.aliases.names import public
+from dsm_native._native.values import stored_names
 
 
-@public
 @dataclass(frozen=True)
 class NodeInfo:
     """The state of one node. The segment of a dead node stays readable and writable.
@@ -34,7 +33,6 @@ class NodeInfo:
     weight: float = 1.0
 
 
-@public
 @dataclass(frozen=True)
 class CheckReport:
     """The result of `Cluster.check`.
@@ -57,22 +55,24 @@ class CheckReport:
     messages: list[str] = field(default_factory=list)
     repairs: list[str] = field(default_factory=list)
 
+    __setstate__ = stored_names.rename_fields(texts="messages")
+
     def joined(
-        self, problems: int, repaired: int, texts: list[str], repairs: list[str]
+        self, problems: int, repaired: int, messages: list[str], repairs: list[str]
     ) -> CheckReport:
         """Return a copy of this report with more problems and repairs added.
 
         Args:
             problems: The number of problems to add.
             repaired: The number of repairs to add.
-            texts: Descriptions of those problems.
+            messages: Descriptions of those problems.
             repairs: Descriptions of those repairs.
         """
         return replace(
             self,
             problems=self.problems + problems,
             repaired=self.repaired + repaired,
-            messages=self.messages + texts,
+            messages=self.messages + messages,
             repairs=self.repairs + repairs,
         )
 

@@ -9,19 +9,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import Reader
 from dsm_native._native.parsing import Count, parse_count
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
     from dsm_native.health.failures import NodeEvent
-else:
-    defer_imports(globals(), "NodeEvent")
 
 END_TIMEOUT_S = 5.0
 

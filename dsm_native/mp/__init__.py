@@ -10,9 +10,9 @@ import importlib
 import multiprocessing
 import sys
 from multiprocessing import *  # noqa: F403
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.standard_modules import forward_submodules
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.mp.context import ModuleContext
 
 if TYPE_CHECKING:

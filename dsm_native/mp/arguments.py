@@ -10,8 +10,7 @@ import sys
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-
-from dsm_native._typing import Any
+from typing import Any
 
 ITEMS_MAX = 8  # of the arguments, and of each container
 CHARACTERS_MAX = 120  # of a string

@@ -8,14 +8,11 @@ from __future__ import annotations
 import multiprocessing
 from collections.abc import Callable, Iterable
 from multiprocessing import context as standard
-
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dsm_native._native.parsing import Count, Duration, Size
     from dsm_native.mp import executor, manager, pool
-else:
-    defer_imports(globals(), "Count Duration Size executor manager pool")
 
 
 class Context(standard.BaseContext):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from multiprocessing import context, reduction
+from typing import Any
 
 from dsm_native._base.standard_streams import move_above_streams
-from dsm_native._typing import Any
 
 
 class Descriptor:

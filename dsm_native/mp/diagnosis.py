@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dsm_native._typing import TYPE_CHECKING, defer_imports
+from typing import TYPE_CHECKING
+
 from dsm_native.mp.supervisor import Supervisor
 
 if TYPE_CHECKING:
     from dsm_native.mp.report import PoolReport
-else:
-    defer_imports(globals(), "PoolReport")
 
 
 class Diagnosis:

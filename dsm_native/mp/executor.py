@@ -19,6 +19,7 @@ from functools import partial
 from itertools import islice
 from multiprocessing import pool
 from multiprocessing.context import BaseContext
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.notes import add_note
@@ -27,7 +28,6 @@ from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import CALL, EACH, FutureJob
 from dsm_native._native.weak_set import WeakSet
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp.deaths import Death
 from dsm_native.mp.diagnosis import Diagnosis
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
     from dsm_native._native.parsing import Count, Duration, Size
 
     _Result = TypeVar("_Result")
-else:
-    defer_imports(globals(), "Count Duration Size")
 
 SAME_SIGNAL_SECONDS = 10.0  # between a worker's death and the program's exit by the same signal
 

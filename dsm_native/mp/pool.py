@@ -10,6 +10,7 @@ from multiprocessing import pool as standard
 from multiprocessing import util
 from multiprocessing.context import BaseContext
 from multiprocessing.pool import ThreadPool as ThreadPool
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.tasks.call_queue import (
     MAP,
@@ -21,7 +22,6 @@ from dsm_native._native.tasks.call_queue import (
     RelayJob,
     StreamJob,
 )
-from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.mp.diagnosis import Diagnosis
 from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.private_members import declare_absent
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
 
     _Item = TypeVar("_Item")
     _Result = TypeVar("_Result")
-else:
-    defer_imports(globals(), "Count Duration Size")
 
 __all__ = ["Pool", "ThreadPool"]
 

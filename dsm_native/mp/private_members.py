@@ -5,7 +5,7 @@ Descriptors do this because a `__getattr__` would slow down the access to every 
 
 from __future__ import annotations
 
-from dsm_native._typing import Any
+from typing import Any
 
 
 class _AbsentMember:

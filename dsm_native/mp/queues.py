@@ -10,12 +10,12 @@ import operator
 from multiprocessing import context, util
 from multiprocessing import queues as standard
 from multiprocessing.queues import SimpleQueue
+from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native.primitives.fifo import Fifo, open_event
 from dsm_native._native.tasks.spool import open_memory_file
-from dsm_native._typing import Any
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.private_members import declare_absent
 

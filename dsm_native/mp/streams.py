@@ -5,9 +5,9 @@ from __future__ import annotations
 import operator
 import sys
 from multiprocessing import pool
+from typing import Any
 
 from dsm_native._native.tasks.call_queue import StreamJob
-from dsm_native._typing import Any
 
 
 def check_buffersize(buffersize: Any) -> int:

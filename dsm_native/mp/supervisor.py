@@ -15,13 +15,13 @@ import signal
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.standard_streams import resetting_forked_buffers
 from dsm_native._base.threads import green, importing
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import SPOOL_BYTES, OwnerEnd, WorkerGauge
 from dsm_native._native.tasks.spool import Spool, open_memory_file
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.mp.deaths import Death, DeathLog
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.sleep_clock import SleepClock

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import WorkerEnd
 from dsm_native._native.tasks.spool import Spool
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.errors import PoolErrors
 

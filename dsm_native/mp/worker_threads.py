@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import multiprocessing
+from typing import Any
 
 from dsm_native._native.parsing import as_count
 from dsm_native._native.tasks.spool import reuse_heap_blocks
-from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes import thread_limits
 

@@ -10,12 +10,12 @@ import sys
 from collections.abc import Mapping
 from functools import cache
 from types import ModuleType, SimpleNamespace
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.startup import FIRST_DIRECTORY
 from dsm_native._base.threads import green, importing, sleep
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.nodes.thread_limits import NUMBA, THREADS, compute_share
 from dsm_native.shipping import import_guard
 

@@ -11,6 +11,7 @@ import contextlib
 import os
 import threading
 from collections.abc import Mapping
+from typing import Any
 
 from dsm_native import attached
 from dsm_native._base.log import warn
@@ -33,7 +34,6 @@ from dsm_native._native.cluster.members import (
 )
 from dsm_native._native.cluster.nodes import node_table, worker_table
 from dsm_native._native.hooks import resolve
-from dsm_native._typing import Any
 from dsm_native.checkpoints.schedule import has_schedule
 from dsm_native.checkpoints.scope import DETACHED_TASKS, has_held_tasks
 from dsm_native.exceptions import DSMError, NodeLostError

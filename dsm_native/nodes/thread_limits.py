@@ -7,10 +7,10 @@ import os
 import sys
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 from dsm_native._base.cgroups import processors
 from dsm_native._lifetime.proc import Stat, list_mappings
-from dsm_native._typing import Any
 
 THREADS_MAX = 4096  # of a numeric library in one worker
 _OMP_PAUSE_SOFT = 1

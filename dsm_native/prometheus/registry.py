@@ -12,7 +12,6 @@ from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_name
 from dsm_native._native.stalls import StalledError, call_plainly
 from dsm_native._native.weak_set import WeakSet
-from dsm_native._typing import defer_imports
 from dsm_native.exceptions import KeyTooLongError, LockTimeoutError, StoreFullError, UsageError
 from dsm_native.health.metrics import exposition
 from dsm_native.prometheus import store
@@ -20,8 +19,6 @@ from dsm_native.prometheus.samples import Metric, format_page, warn
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
-else:
-    defer_imports(globals(), "ClusterLike")
 
 defined_here: WeakSet[Any] = WeakSet()  # the metrics that this process has defined
 # (cluster, name, label values) -> (gauge, function), for Gauge.set_function

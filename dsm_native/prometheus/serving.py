@@ -10,15 +10,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.parsing import AnyPath, parse_path
-from dsm_native._typing import defer_imports
 from dsm_native.health.metrics import CONTENT_TYPE
 from dsm_native.prometheus.registry import REGISTRY, Collector, generate_latest
 from dsm_native.regions.steps import run_step
 
 if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer
-else:
-    defer_imports(globals(), "WSGIServer")
 
 
 def _respond(registry: Collector, use_gzip: bool) -> tuple[list[tuple[str, str]], bytes]:

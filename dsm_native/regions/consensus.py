@@ -14,7 +14,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import SAVED_REGIONS, check_level
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
@@ -47,7 +46,6 @@ CUSTOM = 4  # the number of every protocol that is written in Python
 PATHS = SAVED_REGIONS + "protocols"  # region name -> the module path of its creator
 
 
-@public
 class ConsensusStatus(NamedTuple):
     """The state of a consensus region's members, as `ConsensusRegion.status` reports it.
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dsm_native._typing import Any
+from typing import Any
+
 from dsm_native.exceptions import CounterOverflowError, ValueTypeError
 
 

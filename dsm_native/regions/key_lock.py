@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.awaiting import acquire_in_turn
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
@@ -20,7 +19,6 @@ from dsm_native._native.primitives.listener import KeyWatch
 from dsm_native._native.regions.key_lock import KeyLockCore, KeyLockTable, KeyTurn, inline_methods
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.waiting import Awaited, process_alive, process_state
-from dsm_native._typing import defer_imports
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.holders import watch_holder
@@ -29,8 +27,6 @@ from dsm_native.regions.steps import finish_step, run_step
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle
     from dsm_native.regions.region import Region
-else:
-    defer_imports(globals(), "Region")
 
 _REGION = OWN_REGIONS + "locks"
 _RECHECK_S = 1.0  # nothing reports the death of a holder that has left the cluster
@@ -85,7 +81,6 @@ def limit_of(blocking: bool, timeout: Duration) -> float:
     return 0.0 if not blocking else math.inf if timeout == -1 else timeout
 
 
-@public
 class KeyLock(KeyLockCore):
     """The lock of one key, with the interface of `threading.Lock`. Created by `Region.lock`.
 

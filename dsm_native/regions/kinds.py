@@ -8,6 +8,8 @@ strong, with a protocol         ConsensusRegion   a majority agrees on the order
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Any
+
 from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._base.validation import check_count, check_level
 from dsm_native._native.cluster.handle import Handle
@@ -15,7 +17,6 @@ from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.parsing import as_choice, as_text, parse_count
 from dsm_native._native.regions.reader import LEVELS
 from dsm_native._native.replication.groups import GROUP_SIZE_MAX, open_group
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import DirectRegion, Region
 

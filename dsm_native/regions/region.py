@@ -21,6 +21,7 @@ from collections.abc import (
     MutableMapping,
     ValuesView,
 )
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level, check_lock_timeout
 from dsm_native._native.cluster.nodes import locate_key
@@ -31,7 +32,6 @@ from dsm_native._native.regions.reader import adopt_native_methods
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.values.codec import snapshot_value
 from dsm_native._native.waiting import NO_WAIT, busy_lines
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.attached import reattach_region
 from dsm_native.exceptions import (
     CorruptError,
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     Value = typing_extensions.TypeVar("Value", default=Any)
 else:
     Key, Value = TypeVar("Key"), TypeVar("Value")
-    defer_imports(globals(), "KeyLock")
 
 BATCH = 16  # objects that an iteration over items reads at once
 _MISSING = object()
@@ -473,9 +472,8 @@ class Region(MutableMapping[Key, Value]):
     def add(
         self,
         key: Key,
-        difference: int = 1,
+        delta: int = 1,
         *,
-        delta: int | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
@@ -483,7 +481,6 @@ class Region(MutableMapping[Key, Value]):
 
         Args:
             key: The key of the counter.
-            difference: The amount to add, by position. As a keyword, write `delta`.
             delta: The amount to add.
             timeout: Seconds to wait for other writers.
             consistency: The level for this call.
@@ -495,7 +492,6 @@ class Region(MutableMapping[Key, Value]):
             ValueTypeError: If the value or the amount is not an `int`.
             CounterOverflowError: If the sum does not fit a signed 64-bit integer. A cache has no
                 such limit.
-            UsageError: If two different amounts are given.
         """
         raise self._unsupported("add")
 

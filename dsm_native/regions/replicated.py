@@ -22,7 +22,6 @@ from functools import partial
 from operator import gt, methodcaller
 from typing import Any, NamedTuple, TypeVar
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.coroutine_functions import is_async
 from dsm_native._base.log import warn
 from dsm_native._base.validation import (
@@ -65,7 +64,6 @@ _PACKED_CLOCK = struct.Struct(f"<{GROUP_SIZE_MAX}Q")
 _ORIGIN_MASK = 7  # The low bits of a timestamp name the replica that wrote it.
 
 
-@public
 class Lag(NamedTuple):
     """How far one replica is behind.
 
@@ -87,7 +85,6 @@ class _SiblingFields(NamedTuple):
     stamp: int
 
 
-@public
 class Sibling(_SiblingFields):
     """One of several concurrent values of a key. It unpacks as `(value, stamp)`.
 
@@ -116,7 +113,6 @@ def _as_siblings(pairs: Any) -> list[Sibling]:
     return siblings
 
 
-@public
 @dataclass(frozen=True)
 class AntiEntropyReport:
     """The result of `ReplicatedRegion.anti_entropy`.
@@ -669,9 +665,8 @@ class ResolvingRegion(ReplicatedRegion):
     def add(
         self,
         key: Any,
-        difference: Count = 1,
+        delta: Count = 1,
         *,
-        delta: Count | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:

@@ -18,7 +18,6 @@ import struct
 from _blake2 import blake2b  # importing hashlib would load OpenSSL into every node
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS, check_node
 from dsm_native._native.cluster.handle import Handle, handles
@@ -32,7 +31,6 @@ from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.replication.vector_clock import merge_stamps
 from dsm_native._native.stalls import is_in_step, raise_stall
 from dsm_native._native.tasks.mailbox import SEEN
-from dsm_native._typing import defer_imports
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LimitError,
@@ -52,8 +50,6 @@ if TYPE_CHECKING:
 
     from dsm_native.attached import ClusterLike
     from dsm_native.regions.replicated import ReplicatedRegion
-else:
-    defer_imports(globals(), "Callable ClusterLike EllipsisType ReplicatedRegion")
 
 Stamps = dict[int, tuple[int, ...]]  # by the number of the region
 
@@ -329,7 +325,6 @@ class _WithClocks:
         return _arrive, self.parts
 
 
-@pickled_as("dsm_native.objects.sessions")
 def _arrive(cluster: str, stamps: Stamps, value: Any) -> Any:
     for handle in list(handles):
         if handle.name == cluster and not handle.closed:

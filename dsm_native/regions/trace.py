@@ -7,7 +7,6 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.printable import escape_markup
 from dsm_native._base.validation import OWN_REGIONS
@@ -24,7 +23,6 @@ LISTEN_NS = 1_000_000_000  # tracing ends this long after the last renewal
 TOP, STEP, LANE, MARGIN = 60, 26, 260, 90  # of a chart, in pixels
 
 
-@public
 class TracedMessage(NamedTuple):
     """A message between two members, as `ConsensusRegion.trace` yields it.
 

@@ -7,13 +7,13 @@ that were read, and then applies all writes or none. See docs/reference/regions.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from dsm_native._base.deadline import deadline_after, time_left
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, parse_count
-from dsm_native._native.regions.mapping_arguments import ONE, choose_amount, iterate_pairs
+from dsm_native._native.regions.mapping_arguments import iterate_pairs, plain_amount
 from dsm_native._native.regions.transaction import TransactionView
-from dsm_native._typing import TYPE_CHECKING, Any, Self, TypeVar, defer_imports
 from dsm_native.exceptions import (
     KeyNotFoundError,
     TransactionAbortedError,
@@ -24,8 +24,6 @@ from dsm_native.regions.counters import add_to_counter
 if TYPE_CHECKING:
     from dsm_native._native.regions.region import RegionCore
     from dsm_native.regions.region import Region
-else:
-    defer_imports(globals(), "Region")
 
 Result = TypeVar("Result")
 
@@ -44,12 +42,11 @@ class TransactionSteps:
     put: Callable[[Any, Any], None]
     delete: Callable[[Any], None]
 
-    def add(self, key: Any, difference: Count = ONE, *, delta: Count | None = None) -> int:
+    def add(self, key: Any, delta: Count = 1) -> int:
         """Add to a counter. An absent key counts as 0.
 
         Args:
             key: The counter's key.
-            difference: The former name of `delta`, and its positional form.
             delta: The amount to add. Defaults to 1.
 
         Returns:
@@ -59,7 +56,7 @@ class TransactionSteps:
             ValueTypeError: If the value or the amount is not a signed 64-bit int.
             CounterOverflowError: If the sum leaves that range.
         """
-        amount = choose_amount(difference, delta)
+        amount = plain_amount(delta)
         total = add_to_counter(key, self.get(key, 0), amount)
         self.put(key, total)
         return total

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pickle
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from dsm_native import attached
 from dsm_native._native.open_items import note_failure
+from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import call_copying
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.nodes.output import log_in_client
@@ -44,12 +44,12 @@ def load_call(task_id: str) -> Loaded:
     ledger = open_ledger(attached.current()._handle)
     call = ledger.read_call(task_id)
     data, buffers = ledger.parts.read_body(*call.parts)
-    function, args, kwargs = pickle.loads(data, buffers=buffers)
+    function, args, kwargs = stored_names.loads(data, buffers=buffers)
     inputs = []
     for other, positions in call.inputs.items():
         outcome = ledger.read_outcome(other)
         assert outcome is not None  # the keeper has waited for it
-        inputs += [(pickle.loads(outcome[1]), [position]) for position in positions]
+        inputs += [(stored_names.loads(outcome[1]), [position]) for position in positions]
     args, kwargs = fill_inputs(args, kwargs, inputs)
     if call.memory_limit is not None:
         function = Limited(function, call.memory_limit)
@@ -62,8 +62,6 @@ class Runner:
     Args:
         directory: The working directory of a task from an earlier deployment.
     """
-
-    _directory: str | None = None  # a keeper of release 0.5.0 sends none
 
     def __init__(self, name: str, directory: str | None) -> None:
         self.__qualname__, self._directory = name, directory
@@ -100,7 +98,7 @@ def finish_and_log(ledger: Ledger, task_id: str, name: str, kind: int, data: byt
     """Store an outcome. A failure is logged first, because no process may ever read it."""
     if kind == FAILURE and ledger.read_pending(task_id) is not None:
         text = f"cluster {ledger.handle.name!r}: detached task {task_id} of {name}() failed"
-        log_in_client(ledger.handle, f"{text}\n{pickle.loads(data)[1].strip()}")
+        log_in_client(ledger.handle, f"{text}\n{stored_names.loads(data)[1].strip()}")
     ledger.finish(task_id, kind, data)
 
 

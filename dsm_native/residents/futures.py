@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from dsm_native._base.deadline import deadline_after, time_left
 from dsm_native._native.parsing import Duration
 from dsm_native._native.tasks.completion import keep
+from dsm_native._native.values import stored_names
 from dsm_native.tasks.future import LazyFuture
 from dsm_native.tasks.outcomes import failure, failure_of
 
@@ -90,9 +91,9 @@ class ResidentFuture(LazyFuture[Result]):
         if (unread := self._unread) is not None:
             kind, value = unread
             if kind == RESULT:
-                value = pickle.loads(value[0], buffers=value[1])
+                value = stored_names.loads(value[0], buffers=value[1])
             elif kind == FAILURE:
-                value = failure_of(*pickle.loads(value))
+                value = failure_of(*stored_names.loads(value))
             keep(self, unread, kind == RESULT, value)
 
     def done(self) -> bool:

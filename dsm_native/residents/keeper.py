@@ -18,7 +18,6 @@ submitter stores its call and then reads the record. One of them therefore sees 
 from __future__ import annotations
 
 import contextlib
-import pickle
 from collections import deque
 from concurrent import futures
 from functools import partial
@@ -28,6 +27,7 @@ from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.unit import SIGNAL_SPREAD_S
 from dsm_native._native import steady_time as time
+from dsm_native._native.values import stored_names
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import (
     DSMError,
@@ -157,7 +157,7 @@ class Keeper:
     def _inherit(self, task_id: str) -> None:
         with contextlib.suppress(KeyNotFoundError):  # it has just been retired
             call = self._ledger.read_call(task_id)
-            settings, _ = pickle.loads(self._ledger.parts.read(call.settings))
+            settings, _ = stored_names.loads(self._ledger.parts.read(call.settings))
             if settings.max_workers is not None:
                 self._inherited[task_id] = call.settings_digest
 
@@ -172,7 +172,7 @@ class Keeper:
         launches = cached_region(self._handle, registry.LAUNCHES)
         if version_of(launches, self._program) != self._launch_version:
             data, self._launch_version = launches.get_versioned(self._program)
-            launch, program = pickle.loads(data), read_program(self._handle, self._program)
+            launch, program = stored_names.loads(data), read_program(self._handle, self._program)
             take_over(launch.environment)  # nodes check its code, and print to it
             directory = program.directory if program else None
             self._directory = None if directory == launch.directory else directory
@@ -189,9 +189,9 @@ class Keeper:
                 self._submitters = {
                     key: one for key, one in self._submitters.items() if not one.is_idle()
                 }
-            settings, initializer = pickle.loads(self._ledger.parts.read(call.settings))
+            settings, initializer = stored_names.loads(self._ledger.parts.read(call.settings))
             if initializer is not None:
-                settings = settings._replace(initializer=OnNode(pickle.loads, initializer))
+                settings = settings._replace(initializer=OnNode(stored_names.loads, initializer))
             scheduler = use_headroom(self._handle, self._cluster._get_scheduler)  # for mailboxes
             submitter = Submitter(scheduler, settings)
             self._submitters[call.settings_digest] = submitter

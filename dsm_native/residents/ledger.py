@@ -34,26 +34,26 @@ import struct
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from posix import urandom
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.unit import read_stops
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.values import stored_names
 from dsm_native._native.waiting import process_alive, process_self, version_of
 from dsm_native.exceptions import CorruptError, DSMError, KeyNotFoundError, StoreFullError
 from dsm_native.nodes.status import Process
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.finished import SIGNALS, announce_outcome
+from dsm_native.residents.futures import CANCELLED, FAILURE, encode_failure
+from dsm_native.residents.messages import Body
 from dsm_native.residents.registry import NO_PROCESS
 from dsm_native.residents.shared_parts import Part, Reference, SharedParts, split_body
 from dsm_native.residents.storage import discard, restore_headroom, swap, use_headroom
 from dsm_native.residents.terminations import was_terminated
 from dsm_native.tasks.memory_limit import MemoryLimit
-
-if TYPE_CHECKING:
-    from dsm_native.residents.messages import Body
 
 STATES = OWN_REGIONS + "detached states"
 RECEIPTS = OWN_REGIONS + "detached receipts"
@@ -194,8 +194,6 @@ class Ledger:
 
     def cancel(self, task_id: str) -> bool:
         """Cancel a task that has never started. Return whether this call did."""
-        from dsm_native.residents.futures import CANCELLED  # see restoring.py
-
         state = self.read_pending(task_id)
         return state is not None and not state.attempts and self._end(task_id, state, CANCELLED)
 
@@ -242,7 +240,7 @@ class Ledger:
 
     def read_call(self, task_id: str) -> Call:
         """Return the call of a task, or raise KeyNotFoundError if the task is retired."""
-        return Call(*pickle.loads(self.calls[task_id]))
+        return Call(*stored_names.loads(self.calls[task_id]))
 
     def unfinished(self, program: str | None = None) -> Iterator[str]:
         """Yield the ids of the stored calls, of one program or of all."""
@@ -301,8 +299,6 @@ class Ledger:
         return stored[0], memoryview(stored)[_HEAD.size :]
 
     def _describe_no_space(self, task_id: str) -> tuple[int, memoryview]:
-        from dsm_native.residents.futures import FAILURE, encode_failure  # see restoring.py
-
         error = StoreFullError(
             f"cannot store the outcome of detached task {task_id}, which may have run: cluster "
             f"{self.handle.name!r} is full; lower result_ttl, return less, or enlarge /dev/shm"

@@ -2,10 +2,6 @@
 
 The checkpoint has the ledger as of one instant, which is what killing all processes would leave.
 Its references to those processes and to the monotonic clock are replaced after the restore.
-
-After an upgrade in place, a process of an earlier release may import this module to save. Newer
-names are therefore imported only in the functions that need them. That also holds for the modules
-that this one imports, because such a process may never have used tasks.
 """
 
 from __future__ import annotations
@@ -18,8 +14,11 @@ from dsm_native.checkpoints.schedule import STOPPED_PIDS
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents.ledger import QUEUED, Ledger, Pending, find_ledger, program_of
+from dsm_native.residents.programs import COMMAND, PROGRAMS
 from dsm_native.residents.registry import LAUNCHES, NO_PROCESS
+from dsm_native.residents.resumption import hold_program
 from dsm_native.residents.shared_parts import SharedParts
+from dsm_native.residents.uptime import UPTIME, forget_uptimes
 
 
 def list_excused(handle: Handle, is_final: bool) -> dict[str, int]:
@@ -48,10 +47,6 @@ def resume_tasks(handle: Handle, excused: dict[str, int], shift: float) -> None:
         excused: The result of `list_excused` in the saved cluster.
         shift: Seconds to add to the saved times of the monotonic clock.
     """
-    from dsm_native.residents.programs import COMMAND, PROGRAMS
-    from dsm_native.residents.resumption import hold_program
-    from dsm_native.residents.uptime import UPTIME, forget_uptimes
-
     waiting = set()
     if (ledger := find_ledger(handle)) is not None:
         for task_id in list(ledger.states):

@@ -19,23 +19,21 @@ import pickle
 import struct
 from collections.abc import Iterator
 from posix import urandom
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.payload import checksum, store
 from dsm_native.exceptions import DSMError, KeyNotFoundError, StoreFullError
 from dsm_native.regions.hidden import cached_region, versioned
+from dsm_native.residents.messages import Body
 from dsm_native.residents.storage import discard, swap
-
-if TYPE_CHECKING:
-    from dsm_native.residents.messages import Body
+from dsm_native.tasks.payloads import LARGE_BYTES, private_copy
 
 PARTS = OWN_REGIONS + "call parts"
 COUNTS = OWN_REGIONS + "call part counts"
 HOLDERS = OWN_REGIONS + "call part holders"
 PART_BYTES_MIN = 8192
-_UNSPLIT_BYTES_MAX = 32768  # of a pickle
 _COMPARED_BYTES = 1 << 16
 _DIGEST = struct.Struct("<QQ")  # a checksum and a length
 # The opcodes that a pickler writes outside frames, and the size of the length that follows each.
@@ -57,14 +55,14 @@ class Part(NamedTuple):
 
 def is_large(body: Body) -> bool:
     """Return whether an encoded call has parts to share."""
-    return bool(body[1]) or len(body[0]) > _UNSPLIT_BYTES_MAX
+    return bool(body[1]) or len(body[0]) > LARGE_BYTES
 
 
 def split_body(body: Body) -> list[Part]:
     """Return the buffers of an encoded call, followed by the parts of its pickle."""
     data, buffers = body
     views = [memoryview(buffer) for buffer in buffers]
-    if len(data) <= _UNSPLIT_BYTES_MAX:
+    if len(data) <= LARGE_BYTES:
         return [*map(_describe, views), Part(data)]
     return [*map(_describe, (*views, *_split_pickle(memoryview(data))))]
 
@@ -147,8 +145,6 @@ class SharedParts:
 
     def read_body(self, references: list[Reference], buffers: int) -> Body:
         """Undo `split_body` for a call with this number of buffers. They are private copies."""
-        from dsm_native.tasks.payloads import private_copy  # see restoring.py
-
         data = bytearray()
         for reference in references[buffers:]:  # one view at a time, because each needs a pin
             data += self.read(reference)

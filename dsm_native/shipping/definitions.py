@@ -24,8 +24,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from dsm_native import attached
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
-from dsm_native._native.values.pickled_names import pickled_names
-from dsm_native._native.values.script_names import frozen_names, published
+from dsm_native._native.values import stored_names
+from dsm_native._native.values.script_names import frozen_names, pickled_names, published
 from dsm_native.arrays.shared_views import refer
 from dsm_native.exceptions import (
     ClosedError,
@@ -253,7 +253,7 @@ def _load(data: bytes | str, name: str) -> Any:
         )
     _loading.depth = 1
     try:
-        loaded = pickle.loads(data)
+        loaded = stored_names.loads(data)
     finally:
         _loading.depth = 0
     if not pickling.number_of(loaded):  # only classes and functions register themselves

@@ -18,12 +18,12 @@ import sys
 from collections.abc import Callable
 from posix import urandom
 from types import FrameType
+from typing import TYPE_CHECKING
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._lifetime.proc import Stat
 from dsm_native._native import upstream
-from dsm_native._typing import TYPE_CHECKING
 from dsm_native.exceptions import DSMError, UsageError
 
 if TYPE_CHECKING:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Any
 
+from dsm_native._native.values import stored_names
+
 Parts = list[Any]  # flat buffers of bytes
 _ALIGNMENT = 64
 
@@ -71,4 +73,4 @@ def unpack(packed: Any) -> Any:
     sizes = struct.unpack_from(f"<{count}Q", view, 8)
     ranges = zip(_list_offsets(count, sizes), sizes, strict=False)
     data, *buffers = (view[offset : offset + size] for offset, size in ranges)
-    return pickle.loads(data, buffers=buffers)
+    return stored_names.loads(data, buffers=buffers)

@@ -29,6 +29,7 @@ import cloudpickle  # type: ignore[import-untyped]
 
 from dsm_native._native import containers, upstream
 from dsm_native._native.retained import restore_modules
+from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import (
     OverridablePickler,
     array_reducers,
@@ -258,7 +259,7 @@ class Pickled:
 
 
 def _unpickled(data: bytes, *buffers: Any) -> Any:
-    return pickle.loads(data, buffers=buffers)
+    return stored_names.loads(data, buffers=buffers)
 
 
 def _name_global(function: Any, error: Exception) -> None:
@@ -662,7 +663,7 @@ def _arrive_in_child(data: bytes, address: int, number: int) -> Any:
     for known in _numbers.keyrefs():  # a forked child has it, with the initializer's globals
         if id(definition := known()) == address and number_of(definition) == number:
             return definition
-    return cloudpickle.loads(data)
+    return stored_names.loads(data)
 
 
 _PATCHES = {

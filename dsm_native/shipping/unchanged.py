@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from dsm_native._native import upstream
 from dsm_native._native.tasks.item_pickles import load_group
 from dsm_native._native.tasks.watch import Watch
+from dsm_native._native.values import stored_names
 from dsm_native._native.values.record_codec import dump_call
 from dsm_native.regions.region import Region
 from dsm_native.shipping import namespaces, script
@@ -252,4 +253,4 @@ def _load_instances(table: bytes, *record: Any) -> Any:
 
 
 def _unpickle(data: bytes) -> Any:
-    return pickle.loads(data if data.startswith(pickle.PROTO) else zlib.decompress(data))
+    return stored_names.loads(data if data.startswith(pickle.PROTO) else zlib.decompress(data))

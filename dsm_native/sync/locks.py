@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import time_left
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of, optional_timeout, parse_count
@@ -29,7 +28,6 @@ EVERYONE = (1 << 32) - 1
 _NOT_DEFERRED = DSMError, KeyboardInterrupt, SystemExit, MemoryError, RecursionError
 
 
-@public
 class Holder(NamedTuple):
     """The holder of a lock.
 

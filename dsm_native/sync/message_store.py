@@ -21,6 +21,7 @@ from typing import Any
 from dsm_native._base.awaiting import wait_version_async
 from dsm_native._native import steady_time as time
 from dsm_native._native.stalls import StalledError
+from dsm_native._native.values import stored_names
 from dsm_native.exceptions import DSMError, VersionConflictError
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.regions.steps import defer_step, run_step
@@ -46,7 +47,7 @@ class _Splitter(pickle.Pickler):
         return self.strings.setdefault(id(value), (len(self.strings), value))[0]
 
 
-class _Joiner(pickle.Unpickler):
+class _Joiner(stored_names.Unpickler):
     strings: list[str | bytes]
 
     def persistent_load(self, index: int) -> str | bytes:
@@ -64,7 +65,7 @@ def split_message(message: Any) -> Body:
 def join_message(body: Body) -> Any:
     """Return a copy of a message that shares nothing mutable with other copies."""
     if not body[1]:
-        return pickle.loads(body[0])
+        return stored_names.loads(body[0])
     joiner = _Joiner(io.BytesIO(body[0]))
     joiner.strings = body[1]
     return joiner.load()

@@ -16,7 +16,6 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from dsm_native._base.aliases.names import with_aliases
 from dsm_native._base.awaiting import give_way
 from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS
@@ -61,7 +60,6 @@ def check_acknowledged(name: str, acknowledge: bool) -> None:
         )
 
 
-@with_aliases
 class Delivery(Generic[Item]):
     """An item that was taken from a queue and must be finished with `ack` or `nack`.
 

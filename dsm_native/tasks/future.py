@@ -18,7 +18,6 @@ from dsm_native._native.tasks import task_lock
 from dsm_native._native.tasks.completion import Condition, call_holding, complete, keep
 from dsm_native._native.tasks.mailbox import RESULT
 from dsm_native._native.tasks.worker_channel import DISOWNED, Task
-from dsm_native._typing import defer_imports
 from dsm_native.exceptions import UsageError
 from dsm_native.tasks.callbacks import Calls, notifications
 from dsm_native.tasks.inputs import Input
@@ -28,8 +27,6 @@ from dsm_native.tasks.payloads import is_diverted
 if TYPE_CHECKING:
     from dsm_native.tasks.scheduler import Scheduler
     from dsm_native.tasks.submitter import Submitter
-else:
-    defer_imports(globals(), "Submitter Scheduler")
 
 Result = TypeVar("Result")
 

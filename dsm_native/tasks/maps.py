@@ -27,7 +27,6 @@ from dsm_native._native.tasks.worker_channel import (
     Supply,
     Wakeup,
 )
-from dsm_native._typing import defer_imports
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
@@ -41,8 +40,6 @@ if TYPE_CHECKING:
     from dsm_native._native.tasks.worker_endpoint import BatchRun
     from dsm_native.tasks.scheduler import Scheduler
     from dsm_native.tasks.submitter import Submitter
-else:
-    defer_imports(globals(), "Submitter")
 
 PROGRESS_INTERVAL_S = 0.1  # between progress reports
 REFILL_SHARE = 8  # a buffer is refilled when one in this many of its results has been taken

@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.address_space import explain_memory_error
+from dsm_native._native.values import stored_names
 from dsm_native.shipping.pickling import Extension, pickled
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def failure(error: BaseException, extension: Extension | None = None) -> tuple[b
     for form in (error, _WithoutInit(error)):
         try:
             data = pickled(form, extension=extension)
-            if isinstance(pickle.loads(data), BaseException):
+            if isinstance(stored_names.loads(data), BaseException):
                 return data, trace
         except BaseException:  # the exception's own code may raise anything, even SystemExit
             continue
@@ -141,7 +142,7 @@ def failure_of(data: bytes, trace: str) -> BaseException:
     """Unpickle an exception, and set its remote traceback as the cause."""
     error: BaseException
     try:
-        loaded = pickle.loads(data)
+        loaded = stored_names.loads(data)
         error = loaded if isinstance(loaded, BaseException) else RuntimeError(repr(loaded))
     except KeyboardInterrupt:
         raise

@@ -10,7 +10,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from dsm_native._base.aliases.names import with_aliases
 from dsm_native.testing.protocol import AnyMessage
 
 
@@ -24,7 +23,6 @@ class Conditions:
     duplicate: float = 0.0
 
 
-@with_aliases
 class Network:
     """Decide the delay or loss of each message. The simulation holds the messages in flight."""
 

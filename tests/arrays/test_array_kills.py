@@ -54,7 +54,7 @@ def test_no_block_is_torn_or_lost(name, tmp_path, replicas, raw):
         stats = array.stats()
         assert (stats["writers"], stats["readers"]) == (0, 0)
         report = cluster.check()
-        assert report.clean, (SEED, report.texts)
+        assert report.clean, (SEED, report.messages)
         array.delete()
         assert not [found for found in segments_of(name) if "-a" in found]
 

@@ -65,7 +65,7 @@ def assert_intact(cluster: dsm.Cluster, expected: np.ndarray, copies: int) -> No
     assert len(paths) == max(copies, 2)
     assert len({os.path.getsize(path) for path in paths}) == 1
     report = cluster.check()
-    assert report.clean, report.texts
+    assert report.clean, report.messages
 
 
 @pytest.mark.parametrize("copy", [0, 1])

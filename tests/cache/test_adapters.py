@@ -78,11 +78,18 @@ def test_dogpile_creates_a_value_once_though_its_creator_is_killed(name):
         assert together(name, ask) == 1
 
 
+def test_cachelib_backend_refuses_flask_caching(name):
+    caching, flask = pytest.importorskip("flask_caching"), pytest.importorskip("flask")
+    settings = {"CACHE_TYPE": "dsm_native.cachelib.Cache", "CACHE_OPTIONS": {"cluster": name}}
+    with pytest.raises(dsm.UsageError, match=r'CACHE_TYPE = "dsm_native\.flask\.Cache"'):
+        caching.Cache(flask.Flask(__name__), config=settings)
+
+
 def test_flask_caching_loads_the_backend_by_name(name):
     caching, flask = pytest.importorskip("flask_caching"), pytest.importorskip("flask")
     app = flask.Flask(__name__)
     settings = {
-        "CACHE_TYPE": "dsm_native.cachelib.Cache",
+        "CACHE_TYPE": "dsm_native.flask.Cache",
         "CACHE_OPTIONS": {"cluster": name, "linger": 0},
     }
     app.get("/")(caching.Cache(app, config=settings).cached(60)(lambda: str(os.getpid())))

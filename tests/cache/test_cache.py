@@ -335,7 +335,7 @@ def test_new_values_are_decoded_before_they_are_requested(shared, label):
     assert cache[1].number == 999
     assert not cache._has_copy(2)
     with pytest.raises(dsm.UsageError, match="with live=True"):
-        shared.cache(label, copies="update")
+        shared.cache(label, on_change="update")
 
 
 def test_coroutines_load_too(shared, label):

@@ -117,7 +117,7 @@ def test_increment_and_put_if_absent_respect_expiry(shared, label):
     assert not cache.put_if_absent("hits", 5)
     assert cache.increment("hits", 2) == 3
     assert cache.increment("hits", 1 << 70) == 3 + (1 << 70)
-    assert cache.add("hits", difference=-1 << 70) == 3
+    assert cache.add("hits", delta=-1 << 70) == 3
     cache._shift -= 600
     with pytest.raises(dsm.KeyNotFoundError):
         cache.increment("hits")

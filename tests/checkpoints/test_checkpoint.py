@@ -155,7 +155,7 @@ def test_a_stream_needs_no_seeking(path):
     with open(path, "wb") as file:
         file.write(data)
     assert_restores(path, expected)
-    assert dsm.verify(io.BytesIO(data)).sound
+    assert dsm.verify(io.BytesIO(data)).ok
 
 
 def test_two_generations_are_kept(path):
@@ -174,7 +174,7 @@ def test_two_generations_are_kept(path):
     with dsm.restore(path, allow_previous=True) as cluster:
         assert cluster["number"] == 3
     report = dsm.verify(path)
-    assert not report.sound
+    assert not report.ok
     assert len(report.problems) == 1
 
 
@@ -187,7 +187,7 @@ def test_corrupt_base_does_not_invalidate_all_generations(path):
     assert {name for name in os.listdir(path) if name.endswith(".json")} == {
         "00000002.json", "00000004.json", "00000005.json",
     }  # fmt: skip
-    assert dsm.verify(path).sound
+    assert dsm.verify(path).ok
     with open(f"{path}/00000003.full", "r+b") as file:
         file.seek(200)
         file.write(b"x")

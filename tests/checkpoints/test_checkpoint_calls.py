@@ -74,7 +74,7 @@ def test_temporarily_unreadable_checkpoint_is_not_removed(shared, path, monkeypa
         patch.setattr(directory, "read_manifest", refuse)
         assert shared.checkpoint(path).number == 2
     assert [number for number, _ in directory.manifests(path)] == [2, 1]
-    assert verify(path).sound
+    assert verify(path).ok
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_file_with_trailing_bytes_does_not_verify(tmp_path):
         cluster["key"] = 1
         with open(tmp_path / "file", "wb") as file:
             cluster.checkpoint(file)
-    assert verify(str(tmp_path / "file")).sound
+    assert verify(str(tmp_path / "file")).ok
     with open(tmp_path / "file", "ab") as file:
         file.write(b"\0")
     (problem,) = verify(str(tmp_path / "file")).problems
@@ -182,7 +182,7 @@ def test_full_disk_leaves_no_partial_file(path):
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         assert sorted(os.listdir(path)) == before
-        assert verify(path).sound
+        assert verify(path).ok
         assert cluster.checkpoint(path, full=True).number == 2
 
 
@@ -264,7 +264,7 @@ def test_stream_may_retain_the_buffers_that_it_receives():
         cluster.checkpoint(stream)
         assert len(stream.kept) > 2
         assert {type(part) for part in stream.kept} == {bytes}
-    assert verify(io.BytesIO(b"".join(stream.kept))).sound
+    assert verify(io.BytesIO(b"".join(stream.kept))).ok
 
 
 @pytest.mark.parametrize(
@@ -300,4 +300,4 @@ def test_relative_path_of_the_timer_is_resolved_at_the_start(tmp_path, monkeypat
         cluster["a"] = 1
         monkeypatch.chdir(tmp_path / "other")
     assert os.listdir(tmp_path / "other") == []
-    assert verify(tmp_path / "one" / "saved").sound
+    assert verify(tmp_path / "one" / "saved").ok

@@ -91,7 +91,7 @@ class Chains(RuleBasedStateMachine):
     def compare(self, nodes=1):
         if self.saved is None:
             return
-        assert dsm.verify(self.path).sound
+        assert dsm.verify(self.path).ok
         with dsm.restore(self.path, nodes=nodes) as restored:
             assert_same(state(restored), self.saved)
             assert restored.check().clean

@@ -54,11 +54,11 @@ def test_every_flipped_bit_of_a_stream_is_noticed():
         file = io.BytesIO()
         cluster.checkpoint(file)
     data = bytearray(file.getvalue())
-    assert dsm.verify(io.BytesIO(data)).sound
+    assert dsm.verify(io.BytesIO(data)).ok
     for place in range(len(data)):
         data[place] ^= 1 << place % 8
         report = dsm.verify(io.BytesIO(data))
-        assert not report.sound, f"byte {place}"
+        assert not report.ok, f"byte {place}"
         assert "offset" in report.problems[0]
         data[place] ^= 1 << place % 8
 
@@ -81,7 +81,7 @@ def test_every_truncation_is_detected():
         cluster.checkpoint(file)
     data = file.getvalue()
     for size in range(len(data)):
-        assert not dsm.verify(io.BytesIO(data[:size])).sound, size
+        assert not dsm.verify(io.BytesIO(data[:size])).ok, size
 
 
 def test_restoring_a_corrupt_checkpoint_is_refused(saved, tmp_path):
@@ -121,7 +121,7 @@ def test_foreign_files_are_refused(saved, tmp_path):
     shutil.copy(tmp_path / "other" / "00000001.full", path / "00000001.full")
     with pytest.raises(dsm.CorruptError):
         dsm.restore(path)
-    assert not dsm.verify(path).sound
+    assert not dsm.verify(path).ok
     os.unlink(path / "00000001.full")
     with pytest.raises(dsm.CorruptError, match="is missing"):
         dsm.restore(path)
@@ -130,7 +130,7 @@ def test_foreign_files_are_refused(saved, tmp_path):
 def test_a_delta_alone_is_no_checkpoint(saved):
     with pytest.raises(dsm.CorruptError, match="base file"):
         dsm.restore(saved / "00000002.delta")
-    assert not dsm.verify(saved / "00000002.delta").sound
+    assert not dsm.verify(saved / "00000002.delta").ok
 
 
 def test_reordered_frames_are_refused():
@@ -156,7 +156,7 @@ def test_reordered_frames_are_refused():
     without = data[:one] + data[one + room :]
     twice = data[: one + room] + data[one:]
     for changed in (bytes(swapped), without, twice):
-        assert not dsm.verify(io.BytesIO(changed)).sound
+        assert not dsm.verify(io.BytesIO(changed)).ok
         with pytest.raises(dsm.CorruptError, match=f"offset {one:,}|offset {one + room:,}"):
             dsm.restore(io.BytesIO(changed))
 

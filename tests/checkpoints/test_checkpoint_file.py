@@ -96,7 +96,7 @@ def test_checkpoint_is_intact_despite_refused_and_short_writes(tmp_path, monkeyp
         cluster["large"] = value
         cluster.default.put_many({number: bytes(number % 3_000) for number in range(5_000)})
         cluster.checkpoint(tmp_path)
-    assert dsm.verify(tmp_path).sound
+    assert dsm.verify(tmp_path).ok
     with dsm.restore(tmp_path) as cluster:
         assert cluster["large"] == value
         assert all(cluster[number] == bytes(number % 3_000) for number in range(0, 5_000, 37))

@@ -77,7 +77,7 @@ def test_killed_at_every_step_of_writing_a_directory(tmp_path, full, late):
                 cluster.checkpoint(path, full=full)
 
             killed = in_child(act)
-            assert dsm.verify(path).sound, f"step {step}"
+            assert dsm.verify(path).ok, f"step {step}"
             found = numbers(path)["number"]
             assert found in (before, before + 1), f"step {step}"
             assert killed or found == before + 1

@@ -30,7 +30,7 @@ def holds(cluster, regions):
         assert sorted(region) == sorted(held)
         assert len(region) == len(held)
     report = cluster.check()
-    assert report.clean, report.texts
+    assert report.clean, report.messages
 
 
 def ids(cluster):
@@ -171,7 +171,7 @@ def test_attached_process_continues_when_a_node_id_is_reused(cluster):
         os.kill(client.pid, signal.SIGCONT)
         ask(client, "get 8", "got 888")
     report = cluster.check()
-    assert report.clean, report.texts
+    assert report.clean, report.messages
 
 
 @pytest.mark.parametrize("removed", ["home", "other"])

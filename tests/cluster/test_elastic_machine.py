@@ -95,7 +95,7 @@ class ElasticMachine(RuleBasedStateMachine):
             for region in self.sides[0]:
                 region.clear()
             report = self.clusters[0].check()
-            assert report.clean, report.texts
+            assert report.clean, report.messages
             self.clusters[0].rebalance(timeout=30)
             assert self.clusters[1].check().clean
 

@@ -5,7 +5,6 @@ import pickle
 import queue
 import subprocess
 import sys
-import typing
 
 import pytest
 
@@ -13,7 +12,7 @@ import dsm_native as dsm
 
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
-    "ast", "datetime", "pickle", "queue", "random", "subprocess", "typing", "uuid", "zlib",
+    "ast", "datetime", "pickle", "queue", "random", "subprocess", "uuid", "zlib",
     "dsm_native._native.tasks.mailbox", "dsm_native._native.replication.replica_reader",
     "dsm_native.nodes.guard", "dsm_native.nodes.preparation",
     "dsm_native.arrays.array", "dsm_native.cache.cache",
@@ -79,12 +78,6 @@ def test_node_imports_no_module_for_replicated_regions_or_submitters():
 
 def test_every_public_name_resolves_in_a_new_process():
     run_python("from dsm_native import *; from dsm_native.exceptions import *; WorkerLostError")
-
-
-def test_annotations_can_be_evaluated():
-    assert typing.get_type_hints(dsm.Region.get_versioned)["return"] == tuple[object, int]
-    assert typing.get_type_hints(dsm.attach)["return"] is dsm.Cluster
-    assert dsm.EtcdURL.__supertype__ is str
 
 
 def test_queue_errors_derive_from_those_of_the_standard_library():

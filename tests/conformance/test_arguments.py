@@ -28,13 +28,6 @@ def test_a_task_refuses_a_region_that_does_not_place_it(shared, region):
     assert shared.submit(total, 2024, near="key", region=region).result() == "north 2024"
 
 
-def test_a_cache_refuses_two_values_of_on_change(shared, label):
-    for on_change, copies in (("invalidate", "update"), ("update", "invalidate")):
-        with pytest.raises(dsm.UsageError, match="former name"):
-            shared.cache(label, live=True, on_change=on_change, copies=copies)
-    assert shared.cache(label, live=True, copies="update")._settings.on_change == "update"
-
-
 def test_a_harmless_setting_without_effect_is_reported(name):
     with dsm.open(name, lock_timeout=5) as cluster:
         with pytest.warns(RuntimeWarning, match="flush_delay has no effect"):

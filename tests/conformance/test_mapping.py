@@ -232,31 +232,27 @@ def test_a_region_without_an_order_refuses_conditions(mapping):
 
 
 def check_amounts(add):
-    assert [add(), add(2), add(delta=3), add(difference=4), add(5, delta=5)] == [1, 3, 6, 10, 15]
-    for positional in (5, 1, 0):
-        with pytest.raises(dsm.UsageError, match="one amount"):
-            add(positional, delta=7)
-    assert add(delta=0) == 15
+    assert [add(), add(2), add(delta=3), add(delta=0)] == [1, 3, 6, 6]
 
 
 @kinds_with("counters")
-def test_add_takes_one_amount(mapping):
+def test_add_takes_an_amount(mapping):
     check_amounts(lambda *amount, **named: mapping.add("n", *amount, **named))
     mapping["text"] = "1"
     for key, amount in (("text", 1), ("n", 1.0)):
         with pytest.raises(dsm.ValueTypeError):
             mapping.add(key, amount)
-    assert dict(mapping.items()) == {"n": 15, "text": "1"}
+    assert dict(mapping.items()) == {"n": 6, "text": "1"}
 
 
 @kinds_with("transactions")
-def test_add_takes_one_amount_in_a_transaction(mapping):
+def test_add_takes_an_amount_in_a_transaction(mapping):
     with mapping.transaction() as transaction:
         check_amounts(lambda *amount, **named: transaction.add("n", *amount, **named))
-    assert mapping["n"] == 15
+    assert mapping["n"] == 6
 
 
-def test_a_named_counter_takes_one_amount(shared):
+def test_a_named_counter_takes_an_amount(shared):
     check_amounts(shared.counter("amounts").add)
 
 

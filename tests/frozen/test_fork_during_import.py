@@ -100,15 +100,3 @@ print(os.wait()[1])
 def test_first_use_of_the_cluster_retains_a_name_that_the_program_has_replaced():
     result = run("import dsm_native as dsm; dsm.attach = 'fake'; dsm.Cluster; print(dsm.attach)")
     assert result.stdout == "fake\n"
-
-
-def test_package_of_the_cluster_imports_none_of_its_modules():
-    """Two threads would take the locks of the package and of that module in opposite orders."""
-    result = run("""
-import os, sys
-os.getresuid = lambda: (1, 1, 1)  # root imports more from a private directory
-import dsm_native.cluster
-print([name for name in sys.modules if name.startswith("dsm_native.cluster.")])
-print(dsm_native.cluster.Cluster is dsm_native.Cluster)
-""")
-    assert result.stdout == "[]\nTrue\n"

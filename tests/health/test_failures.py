@@ -37,7 +37,7 @@ def test_a_killed_node_is_reported_and_replaced(monitored):
     (failure,) = monitored.failures()
     assert (failure.member, failure.node, failure.pid) == ("node", 1, before.pid)
     assert (failure.incarnation, failure.successor) == (1, 2)
-    assert (failure.found, failure.signal, failure.exitcode) == ("kernel", "SIGKILL", -9)
+    assert (failure.detected_by, failure.signal, failure.exitcode) == ("kernel", "SIGKILL", -9)
     assert abs(failure.when - time.time()) < 60
     assert 0 <= failure.detection_ms < 20_000
     assert 0 < failure.recovery_ms < 20_000
@@ -64,7 +64,7 @@ def test_a_hung_node_is_fenced_and_replaced(monitored):
     monitored.faults.pause(2)
     eventually(lambda: serving(monitored, 2, before.incarnation + 1), "the node serves again")
     (failure,) = failures_of_pid(monitored, before.pid)
-    assert (failure.node, failure.found) == (2, "heartbeat")
+    assert (failure.node, failure.detected_by) == (2, "heartbeat")
     assert failure.detection_ms >= FAST_DETECTION.timeout_ms
     told = kinds((event for event in monitored.events() if event.pid == before.pid), 2)
     assert without_exit(told)[-4:] == ["suspected", "fenced", "dead", "repaired"]
@@ -110,7 +110,7 @@ def test_a_task_on_a_hung_node_runs_elsewhere(monitored):
         assert monitored.map(stop_once, [marker], retries=1) == ["done"]
     finally:
         os.unlink(marker)
-    assert {failure.found for failure in monitored.failures()} == {"heartbeat"}
+    assert {failure.detected_by for failure in monitored.failures()} == {"heartbeat"}
 
 
 @pytest.mark.parametrize("detection", [LENIENT])
@@ -143,7 +143,7 @@ def test_several_deaths_at_once(monitored):
     assert monitored.default.get_many(range(300)) == list(range(300))
     monitored.faults.wait_for_recovery()
     found = monitored.failures()
-    assert sorted((failure.node, failure.found) for failure in found) == (
+    assert sorted((failure.node, failure.detected_by) for failure in found) == (
         [(node, "injected") for node in range(3)]
     )
     assert monitored.map(abs, [-1, -2, -3]) == [1, 2, 3]
@@ -240,7 +240,7 @@ sys.stdin.readline()
         client.kill()
         eventually(lambda: failures_of_pid(monitored, client.pid), "its end is told")
     (failure,) = failures_of_pid(monitored, client.pid)
-    assert (failure.member, failure.node, failure.found) == ("client", None, "kernel")
+    assert (failure.member, failure.node, failure.detected_by) == ("client", None, "kernel")
 
 
 def test_recovery_none_reports_a_death_and_replaces_no_node(name):
@@ -284,7 +284,7 @@ def test_exit_that_the_parent_detects_first_is_reported():
     """With several deaths at once, the record of the exit can come before that of the death."""
     common = {"node": 3, "incarnation": 2, "pid": 77}
     exited = dsm.NodeEvent(1, 5.0, "exited", exitcode=-9, **common)
-    dead = dsm.NodeEvent(2, 5.1, "dead", found="kernel", **common)
+    dead = dsm.NodeEvent(2, 5.1, "dead", detected_by="kernel", **common)
     (failure,) = failures_of([exited, dead])
     assert (failure.exitcode, failure.signal, failure.pid) == (-9, "SIGKILL", 77)
     assert failures_of([exited]) == []

@@ -73,7 +73,7 @@ def test_a_client_may_inject(faulty):
     with dsm.attach(faulty.name) as other:
         pid = node_of(faulty, 1).pid
         assert other.faults.kill(1) == pid
-        assert other.failures()[0].found == "injected"
+        assert other.failures()[0].detected_by == "injected"
 
 
 def test_bits_are_flipped_at_the_reported_positions(faulty):

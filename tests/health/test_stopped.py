@@ -138,5 +138,5 @@ def test_a_checkpoint_names_the_stopped_holder_and_leaves_nothing(opened, tmp_pa
         opened._handle.lock_timeout = 10.0
         assert opened.checkpoint(tmp_path).number == 1
         holder.kill()
-    assert dsm.verify(tmp_path).sound
+    assert dsm.verify(tmp_path).ok
     assert opened.check().clean

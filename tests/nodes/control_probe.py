@@ -46,7 +46,7 @@ def create_cluster(name: str) -> dsm.Cluster:
     for item in range(4):
         queue.put(item)
     report = cluster.check()
-    assert report.clean, report.texts
+    assert report.clean, report.messages
     return cluster
 
 
@@ -116,7 +116,7 @@ def repairs(cluster: dsm.Cluster) -> None:
     cluster.check(repair=True)
     left = cluster.check()
     if not left.clean:
-        raise dsm.CorruptError("still: " + "; ".join(sorted(set(left.texts))[:3]))
+        raise dsm.CorruptError("still: " + "; ".join(sorted(set(left.messages))[:3]))
 
 
 def saves(cluster: dsm.Cluster) -> None:

@@ -98,7 +98,7 @@ def test_check_reports_synchronization_primitives_by_name(name):
         Segment(name).bytes[available] ^= 4
         found = cluster.check()
         assert found.problems == 1
-        assert found.texts[0].startswith("semaphore 'seats': ")
+        assert found.messages[0].startswith("semaphore 'seats': ")
         repaired = cluster.check(repair=True)
         assert repaired.repaired == 1
         assert repaired.repairs[0].startswith("semaphore 'seats': ")

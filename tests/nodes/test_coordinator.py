@@ -110,7 +110,7 @@ def test_a_hung_coordinator_is_fenced_by_the_next(ownerless):
     eventually(lambda: failures_of_pid(ownerless, pid), "the coordinator is fenced")
     (failure,) = failures_of_pid(ownerless, pid)
     eventually(lambda: serving(ownerless, 0, failure.incarnation + 1), "it is replaced")
-    assert (failure.node, failure.found) == (0, "heartbeat")
+    assert (failure.node, failure.detected_by) == (0, "heartbeat")
 
 
 def test_a_busy_coordinator_replaces_all_the_same(name):
@@ -148,7 +148,7 @@ def test_the_stopped_owner_of_a_cluster_keeps_it(name):
             time.sleep(0.5)
             pid = cluster.faults.pause(1)
             eventually(lambda: failures_of_pid(cluster, pid), "the hung node is fenced")
-            assert failures_of_pid(cluster, pid)[0].found == "heartbeat"
+            assert failures_of_pid(cluster, pid)[0].detected_by == "heartbeat"
             os.kill(owner.pid, signal.SIGCONT)
             eventually(lambda: serving(cluster, 1, 2), "the owner has replaced it")
             eventually(lambda: len(node_pids(name)) == 3, "one process for each node")
@@ -172,4 +172,6 @@ def test_a_coordinator_that_hangs_as_soon_as_it_has_joined(ownerless):
             lambda s=successor: all(i.pid != s and i.state == "alive" for i in ownerless.nodes),
             "it is fenced and replaced",
         )
-        assert [failure.found for failure in failures_of_pid(ownerless, successor)] == ["heartbeat"]
+        assert [failure.detected_by for failure in failures_of_pid(ownerless, successor)] == [
+            "heartbeat"
+        ]

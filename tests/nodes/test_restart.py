@@ -59,7 +59,7 @@ def test_task_that_outlasts_the_timeout_runs_again(restarted):
         time.sleep(0.005)
     restarted.restart_nodes(timeout=0.2)
     assert (running.result(), restarted["begun"]) == (1, 2)
-    assert [failure.found for failure in restarted.failures()] == ["parent"]
+    assert [failure.detected_by for failure in restarted.failures()] == ["parent"]
 
 
 def test_a_node_does_not_wait_for_itself(restarted):

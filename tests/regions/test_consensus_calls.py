@@ -115,16 +115,4 @@ def test_requests_that_wait_are_not_promised_more_memory_than_there_is():
         assert len(region) > 100
         region.delete(0)
 
-
-def test_former_names_are_aliases(cluster):
-    from dsm_native.objects.agreed import AgreedRegion
-
-    region = cluster.region("raft")
-    assert type(region) is dsm.ConsensusRegion is dsm.AgreedRegion is AgreedRegion
-    assert dsm.AgreedTransaction is dsm.ConsensusTransaction
-    status = dsm.AgreementStatus(*region.status())._replace(silent=(2,))
-    assert status.silent == status.unresponsive == (2,)
-    message = dsm.PassedMessage(sent=1.0, came=2.0, source=0, target=1, text="", fields={})
-    assert type(message) is dsm.TracedMessage
-    assert message.came == message.received == 2.0
     assert not hasattr(region, "wish_leader")

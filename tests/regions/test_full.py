@@ -44,7 +44,7 @@ with dsm.Cluster(nodes=2, replication_factor=2, stripes=256) as cluster:
             pass
     assert dict(region.items()) == kept
     report = cluster.check()
-    assert report.clean, report.texts
+    assert report.clean, report.messages
     # It works on after deletes.
     victims = draw.sample(sorted(kept), len(kept) // 2)
     for key in victims:
@@ -63,7 +63,7 @@ with dsm.Cluster(nodes=2, replication_factor=2, stripes=256) as cluster:
                 del region[key], kept[key]
     assert dict(region.items()) == kept
     report = cluster.check()
-    assert report.clean, report.texts
+    assert report.clean, report.messages
     region.clear()
     for number in range(8):
         region[number] = bytes(1 << 20)

@@ -73,7 +73,7 @@ def test_nodes_killed_under_load_lose_nothing(name):
         region["after"] = expected["after"] = b"all nodes are dead"
         assert dict(region.items()) == expected
         report = cluster.check()
-        assert report.clean, report.texts
+        assert report.clean, report.messages
 
 
 OWNER = """

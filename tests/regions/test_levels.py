@@ -114,7 +114,7 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
             assert messages
             check_trace(level, messages)
         report = cluster.check()
-        assert report.clean, report.texts
+        assert report.clean, report.messages
     return operations
 
 

@@ -141,7 +141,7 @@ class RegionMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         report = self.clusters[0].check()
-        assert report.clean, report.texts
+        assert report.clean, report.messages
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])

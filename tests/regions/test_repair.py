@@ -77,7 +77,7 @@ def test_repair_leaves_nothing_to_be_repaired(how, copies):
             return report.problems and report.repaired
 
         eventually(repaired_by_the_check, "the check is there before the coordinator")
-        assert cluster.check().texts == []
+        assert cluster.check().messages == []
         assert count_lost(cluster) == 0 or copies == 1
         cluster.accept_loss()
         cluster.default.put_many({f"key {index}": value_of(index) for index in range(KEYS)})
@@ -88,7 +88,7 @@ def test_with_recovery_none_repair_reports_unrepairable_corruption():
     with create_filled_cluster(3, 2, recovery="none", scrub_bytes_per_s=0) as cluster:
         damage(cluster, "zeroed", random.Random(1))
         cluster.check(repair=True)
-        assert any("tile" in text for text in cluster.check().texts)
+        assert any("tile" in text for text in cluster.check().messages)
         assert is_intact(cluster)
 
 

@@ -93,7 +93,7 @@ def test_the_sum_never_changes_and_the_order_holds(name, tmp_path, replicas, str
         verdict = check_strictly_serializable([first, *named])
         assert verdict, str(verdict)
         report = cluster.check()
-        assert report.clean, report.texts
+        assert report.clean, report.messages
         assert len(regions[0]) + len(regions[1]) == accounts
         for region in regions:
             region.clear()

@@ -21,7 +21,7 @@ import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clear_expired, control_of, read_state
 from dsm_native._lifetime import rules
 from dsm_native._native.cluster.members import LAYOUT_VERSION
-from dsm_native.checkpoints import checkpoint, directory, latest, schedule
+from dsm_native.checkpoints import checkpoint, directory, schedule
 from dsm_native.cli import main
 
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d"
@@ -66,10 +66,6 @@ class Service:
     def change_layout(self):
         self.write_header(8, (LAYOUT_VERSION + 1).to_bytes(4, "little"), "*")
 
-    def forget_latest(self):
-        """Leave the header as release 0.5.0 does."""
-        self.write_header(latest.OFFSET, bytes(latest.RECORD.size))
-
     def reboot(self):
         remove_segments(self.name)
 
@@ -97,7 +93,7 @@ def backed_up(service):
     return service
 
 
-@pytest.mark.parametrize("visit", ["none", "stat", "stop", "release 0.5.0", "reboot before"])
+@pytest.mark.parametrize("visit", ["none", "stat", "stop", "reboot before"])
 def test_backup_in_place_is_restored_and_the_memory_is_set_aside(backed_up, name, visit, caplog):
     if visit == "reboot before":
         backed_up.reboot()
@@ -105,8 +101,6 @@ def test_backup_in_place_is_restored_and_the_memory_is_set_aside(backed_up, name
     backed_up.put_backup_in_place()
     if visit in ("stat", "stop"):
         assert main([visit, name]) == 0
-    elif visit == "release 0.5.0":
-        backed_up.forget_latest()
     assert backed_up.order() == 2
     assert backed_up.read_set_aside() == [4]
     assert visit == "stop" or re.search(f"was replaced.* state of {TIME}", caplog.text)
@@ -160,12 +154,9 @@ def test_cluster_is_unsaved_while_another_client_may_write(service, name):
     assert read_state(name) == rules.UNSAVED
 
 
-@pytest.mark.parametrize("has_record", [True, False])
-def test_unchanged_directory_leaves_the_memory_in_use(backed_up, has_record, caplog):
+def test_unchanged_directory_leaves_the_memory_in_use(backed_up, caplog):
     with backed_up.open() as cluster:
         cluster.event("only in memory").set()
-    if not has_record:
-        backed_up.forget_latest()
     with backed_up.open() as cluster:
         assert cluster.event("only in memory").is_set()
     assert caplog.text == ""

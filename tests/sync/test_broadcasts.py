@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import pickle
 import signal
 from types import SimpleNamespace
 
@@ -160,15 +159,6 @@ def test_flush_frees_the_stored_messages(layer):
     asyncio.run(layer.flush())
     assert not stores_more_than(layer, 0)
     assert drain(layer, members) == [[], []]
-
-
-def test_consumer_of_an_earlier_release_gets_a_plain_pickle(layer):
-    former, message = f"specific..dsm-1!{'a' * 24}", {"data": bytes(5000)}
-    asyncio.run(layer.group_add("room", former))
-    send(layer, message)
-    asyncio.run(layer.send(former, message))
-    entries = [layer._inbox(former)._peek(number, None) for number in (1, 2)]
-    assert [pickle.loads(entry[8:]) for entry in entries] == [message] * 2
 
 
 IN_64_MB = """

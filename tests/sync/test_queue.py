@@ -121,7 +121,7 @@ class AcknowledgedModel(RuleBasedStateMachine):
                 self.queues[by].take(block=False)
             return
         delivery = self.queues[by].take()
-        assert (delivery.item, delivery.times) == (item, times + 1)
+        assert (delivery.item, delivery.delivery_count) == (item, times + 1)
         self.open[position] = delivery
 
     @precondition(lambda self: getattr(self, "open", None))
@@ -132,8 +132,8 @@ class AcknowledgedModel(RuleBasedStateMachine):
         if acknowledge:
             delivery.ack()
         else:
-            delivery.give_back()
-            self.back[position] = (delivery.item, delivery.times)
+            delivery.nack()
+            self.back[position] = (delivery.item, delivery.delivery_count)
         with pytest.raises(dsm.UsageError):
             delivery.ack()
 
@@ -232,7 +232,7 @@ def test_block_that_raises_requeues_the_item(shared):
     with pytest.raises(ZeroDivisionError), found.take() as item:
         operator.truediv(item == "item", 0)
     delivery = found.take()
-    assert delivery.times == 2
+    assert delivery.delivery_count == 2
     delivery.ack()
     with pytest.raises(dsm.UsageError, match="acknowledgement"):
         shared.queue("plain").take()
@@ -288,7 +288,7 @@ def test_gets_are_acknowledged_by_the_task_that_got(shared):
     result = run(TASKS, shared.name)
     assert (result.returncode, result.stderr) == (0, "")
     delivery = found.take(timeout=20)
-    assert (delivery.item, delivery.times) == ("first", 2)
+    assert (delivery.item, delivery.delivery_count) == ("first", 2)
     delivery.ack()
     assert found.unfinished_tasks == 0
 

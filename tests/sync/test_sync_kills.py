@@ -169,8 +169,8 @@ def test_unacknowledged_item_is_delivered_again(shared):
             eventually(lambda: queue.qsize() == 3, "both are back")
     first, second, third = (queue.take(timeout=5) for _ in range(3))
     assert [first.item, second.item, third.item] == ["small", large, "third"]
-    assert (first.times, third.times) == (4, 1)
-    second.give_back()
+    assert (first.delivery_count, third.delivery_count) == (4, 1)
+    second.nack()
     assert queue.take().item == large
     first.ack()
     with pytest.raises(dsm.UsageError):

@@ -216,7 +216,7 @@ def test_close_releases_everything_that_the_process_holds(cluster):
     assert mine.acquire(timeout=1)
     assert mine.previous_owner_died
     assert cluster.semaphore("s", 2).value == 2
-    assert cluster.queue("q", acknowledge=True).take(timeout=1).times == 2
+    assert cluster.queue("q", acknowledge=True).take(timeout=1).delivery_count == 2
 
 
 def test_a_stopped_holder_is_named(corner):

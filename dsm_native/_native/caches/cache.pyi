@@ -81,9 +81,8 @@ class CacheCore:
     def add(
         self,
         key: Any,
-        difference: Count = 1,
+        delta: Count = 1,
         *,
-        delta: Count | None = None,
         ttl: Duration | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,

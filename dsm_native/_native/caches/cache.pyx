@@ -51,7 +51,6 @@ from contextvars import ContextVar
 
 from dsm_native._native.hooks import resolve
 from dsm_native._native.regions import mapping_arguments
-from dsm_native._native.regions.mapping_arguments import choose_amount
 from dsm_native._native.regions.reader import missing
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import KeyTypeError, UsageError
@@ -79,7 +78,6 @@ cdef enum:
     CALL_KEY_MAX = 240  # characters
 
 cdef object MISSING = missing()
-cdef object ONE = mapping_arguments.ONE
 
 UNKNOWN, PRESENT, ABSENT = DSM_ENTRY_UNKNOWN, DSM_ENTRY_PRESENT, DSM_ENTRY_ABSENT
 cdef uint64_t last_serial = 0

@@ -209,17 +209,13 @@ cdef class CacheWriter(CacheReader):
                     return request.counter
         return self._add_checked(key, delta, create, ttl, timeout)
 
-    @cython.embedsignature(False)  # `inspect` cannot evaluate the default
-    def add(self, key, difference=ONE, *, delta=None, ttl=None, timeout=None, consistency=None):
-        """add($self, key, difference=1, *, delta=None, ttl=None, timeout=None,
-        consistency=None)\n--\n
-        Add to a counter atomically. A missing or expired counter starts at 0.
+    def add(self, key, delta=1, *, ttl=None, timeout=None, consistency=None):
+        """Add to a counter atomically. A missing or expired counter starts at 0.
 
         Unlike the counter of a region, it may grow beyond 64 bits.
 
         Args:
             key: The key of the counter.
-            difference: The int to add, by position. As a keyword, write `delta`.
             delta: The int to add.
             ttl: Seconds until a new counter expires. An existing counter keeps its expiration time.
             timeout: Seconds to wait for locks. Defaults to the cluster's `lock_timeout`.
@@ -230,17 +226,12 @@ cdef class CacheWriter(CacheReader):
 
         Raises:
             ValueTypeError: If `delta` or the stored value is not an int.
-            UsageError: If two different amounts are given.
         """
         if timeout is not None:
             timeout = check_timeout(timeout)
         if consistency is not None:
             level_of(consistency)
-        if delta is not None:
-            difference = choose_amount(difference, delta)
-        elif difference is ONE:
-            difference = 1
-        return self.count(key, difference, True, ttl, timeout)
+        return self.count(key, delta, True, ttl, timeout)
 
     def increment(self, key, delta=1, *, timeout=None):
         """Add to an existing counter atomically. The counter keeps its expiration time.

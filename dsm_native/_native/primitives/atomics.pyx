@@ -2,7 +2,6 @@
 #
 # An element is a plain 32-bit or 64-bit number without a checksum. Operations and memory orders are
 # those of C11. An unsupported order is rejected before the operation starts.
-cimport cython
 from dsm_native._native.core cimport (
     DSM_OK, dsm_call, dsm_call_make, dsm_space, dsm_status, cbool, int64_t, uint32_t, uint64_t,
 )
@@ -16,14 +15,11 @@ from libc.string cimport memcpy
 
 import operator
 
-from dsm_native._native.regions import mapping_arguments
-from dsm_native._native.regions.mapping_arguments import choose_amount
+from dsm_native._native.regions.mapping_arguments import plain_amount
 from dsm_native._native.parsing import as_choice
 from dsm_native.exceptions import UsageError
 
 include "../write_check.pxi"
-
-cdef object ONE = mapping_arguments.ONE
 
 cdef extern from "sync/sync_pause.h" nogil:
     void dsm_sync_await_pause(const dsm_space *space, const dsm_sync *sync) noexcept
@@ -79,13 +75,10 @@ cdef class CounterCore(SyncCore):
     def __init__(self, Handle handle, str name):
         self.open(handle, DSM_SYNC_COUNTER, name, (), 0)
 
-    @cython.embedsignature(False)  # `inspect` cannot evaluate the default
-    def add(self, difference=ONE, *, delta=None):
-        """add($self, difference=1, *, delta=None)\n--\n
-        Add to the counter atomically. This takes no lock.
+    def add(self, delta=1):
+        """Add to the counter atomically. This takes no lock.
 
         Args:
-            difference: The former name of `delta`, and its positional form.
             delta: The amount to add. Defaults to 1.
 
         Returns:
@@ -95,21 +88,17 @@ cdef class CounterCore(SyncCore):
             CounterOverflowError: If the sum leaves the signed 64-bit range. Nothing was changed.
             UsageError: If the amount is not a signed 64-bit int.
         """
-        if delta is not None:
-            difference = choose_amount(difference, delta)
-        elif difference is ONE:
-            difference = 1
-        elif type(difference) is not int:
-            difference = choose_amount(difference, None)
+        if type(delta) is not int:
+            delta = plain_amount(delta)
         cdef int64_t result = 0
-        if not isinstance(difference, int) or not -(1 << 63) <= difference < 1 << 63:
+        if not isinstance(delta, int) or not -(1 << 63) <= delta < 1 << 63:
             raise UsageError(
-                f"cannot add {difference!r} to counter {self.name!r}: the amount must be a signed "
+                f"cannot add {delta!r} to counter {self.name!r}: the amount must be a signed "
                 "64-bit int")
         check_write(core_ready(self))
         dsm_sync_await_pause(self.handle.space, &self.sync)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        cdef dsm_status status = dsm_sync_counter_add(&call, &self.sync, difference, &result)
+        cdef dsm_status status = dsm_sync_counter_add(&call, &self.sync, delta, &result)
         if status != DSM_OK:
             raise fault_error(status, &call.fault, self.name, 0)
         return result
@@ -131,7 +120,7 @@ cdef class CounterCore(SyncCore):
         Raises:
             UsageError: If `value` is not a signed 64-bit int.
         """
-        value = mapping_arguments.plain_amount(value)
+        value = plain_amount(value)
         if not isinstance(value, int) or not -(1 << 63) <= value < 1 << 63:
             raise UsageError(
                 f"cannot reset counter {self.name!r} to {value!r}: the value must be a signed "

@@ -22,17 +22,16 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from contextvars import Context
 from importlib import import_module
+from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.primitives.listener import Listener, Watch
-from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import asyncio
-    from typing import Self
 
 AUDIT_S = 0.1  # the timer's period, which bounds the delay after a kill or a closed cluster
 POLL_S = 0.01  # its period for a listener without a descriptor

@@ -3,19 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from dsm_native._native.parsing import as_integer
-from dsm_native._typing import Any
-from dsm_native.exceptions import UsageError
 
-
-class _DefaultAmount(int):
-    """An int that `add` can distinguish from one that the caller passed."""
-
-    __slots__ = ()
-
-
-ONE: int = _DefaultAmount(1)
 _STORED_ITERATORS = frozenset(
     type(iter(source)) for source in ([0], (0,), range(1), {0: 0}, {0: 0}.values(), {0: 0}.items())
 )
@@ -25,19 +16,6 @@ def plain_amount(amount: Any) -> Any:
     """Return the int for an integer of any type, such as NumPy's, and anything else unchanged."""
     number = as_integer(amount)
     return amount if number is None else number
-
-
-def choose_amount(difference: Any, delta: Any) -> Any:
-    """Return the amount of an `add`, which has two names. Raises UsageError if they disagree."""
-    if type(difference) is _DefaultAmount:
-        return 1 if delta is None else plain_amount(delta)
-    difference, delta = plain_amount(difference), plain_amount(delta)
-    if delta is not None and (type(delta) is not type(difference) or delta != difference):
-        raise UsageError(
-            f"cannot add both {difference!r} and delta={delta!r}: add() takes one amount, by "
-            "position or as delta=; pass only one"
-        )
-    return difference
 
 
 def iterate_pairs(items: Any) -> Iterable[tuple[Any, Any]]:

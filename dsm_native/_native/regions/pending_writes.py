@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from _thread import get_ident
 from collections.abc import Callable, Hashable, Iterator
+from typing import Any
 
 from dsm_native._native.regions.mapping_arguments import iterate_pairs, may_read_ahead
-from dsm_native._typing import Any
 
 pending: dict[tuple[int, Hashable], Callable[[], None]] = {}  # by thread and region
 

@@ -32,9 +32,8 @@ class RegionCore(RegionReader):
     def add(
         self,
         key: Any,
-        difference: Count = 1,
+        delta: Count = 1,
         *,
-        delta: Count | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...

@@ -3,11 +3,10 @@
 # A change first tries with the GIL held, which succeeds unless another writer holds the stripe.
 # It then waits without the GIL, in slices, so that it honors Ctrl-C and the timeout. No Python
 # code runs while a stripe is locked.
-cimport cython
 from cpython.list cimport PyList_GET_ITEM
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.ref cimport PyObject
-from dsm_native._native.free_threading cimport HAS_GIL, make_immortal
+from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.values.codec cimport (
     CODEC_PICKLE, Encoded, encode_ascii_key, encode_object, encode_plain,
 )
@@ -26,9 +25,8 @@ from dsm_native._native.waiting cimport Call, TimedCall
 
 from contextlib import suppress
 
-from dsm_native._native.regions import mapping_arguments
 from dsm_native._native.regions.mapping_arguments import (
-    choose_amount, count_stored, iterate_pairs, may_read_ahead,
+    count_stored, iterate_pairs, may_read_ahead, plain_amount,
 )
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import DSMError, UsageError, ValueTypeError
@@ -71,9 +69,6 @@ cdef enum:
     USUAL_RECORD_BYTES = 300
     BULK_KEYS_MIN = 50_000  # fewer do not repay two passes over the stripes
     HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
-
-cdef object ONE = mapping_arguments.ONE
-make_immortal(ONE)
 
 
 cdef struct Ahead:
@@ -434,14 +429,11 @@ cdef class RegionCore(RegionReader):
     def __delitem__(self, key):
         self.delete(key)
 
-    @cython.embedsignature(False)  # `inspect` cannot evaluate the default
-    def add(self, key, difference=ONE, *, delta=None, timeout=None, consistency=None):
-        """add($self, key, difference=1, *, delta=None, timeout=None, consistency=None)\n--\n
-        Add to a counter atomically. An absent key counts as 0.
+    def add(self, key, delta=1, *, timeout=None, consistency=None):
+        """Add to a counter atomically. An absent key counts as 0.
 
         Args:
             key: The counter's key.
-            difference: The former name of `delta`, and its positional form.
             delta: The amount to add. Defaults to 1.
             timeout: Seconds to wait for the stripe's lock. Defaults to `lock_timeout`.
             consistency: Validated, but every write to a strong region is strong.
@@ -452,14 +444,9 @@ cdef class RegionCore(RegionReader):
         Raises:
             CounterOverflowError: If the sum leaves the signed 64-bit range. Nothing was changed.
             ValueTypeError: If the stored value is not such an int. Nothing was changed.
-            UsageError: If two different amounts are given.
         """
-        if delta is not None:
-            difference = choose_amount(difference, delta)
-        elif difference is ONE:
-            difference = 1
-        elif type(difference) is not int:
-            difference = choose_amount(difference, None)
+        if type(delta) is not int:
+            delta = plain_amount(delta)
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change
@@ -467,16 +454,16 @@ cdef class RegionCore(RegionReader):
             seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
-        if type(difference) is not int:
-            raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
-        if not -(1 << 63) <= difference < 1 << 63:
-            raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
+        if type(delta) is not int:
+            raise ValueTypeError(f"add() takes an int, not {type(delta).__qualname__}")
+        if not -(1 << 63) <= delta < 1 << 63:
+            raise UsageError(f"cannot add {delta}: it does not fit a signed 64-bit counter")
         check_write(region_ready(self))
         _keep = encode_own_key(self, key, scratch, &encoded)
         change.kind = OP_ADD
         change.prefetched = False
         change.key = &encoded
-        change.difference = difference
+        change.difference = delta
         change.condition.replicas = self.replication_factor
         self.change(&change, key, timeout)
         return change.counter

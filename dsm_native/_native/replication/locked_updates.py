@@ -10,8 +10,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Hashable
-
-from dsm_native._typing import Any
+from typing import Any
 
 READS_MAX = 1024  # a lock may be held for the life of a process
 

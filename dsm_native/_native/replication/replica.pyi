@@ -46,9 +46,8 @@ class ReplicaCore(ReplicaReader):
     def add(
         self,
         key: Any,
-        difference: Count = 1,
+        delta: Count = 1,
         *,
-        delta: Count | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...

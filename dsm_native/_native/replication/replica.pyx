@@ -2,7 +2,6 @@
 #
 # A write first tries with the GIL held. It then waits without the GIL, in slices that honor signals
 # and the timeout. No Python object is accessed while a lock is held.
-cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
@@ -35,7 +34,7 @@ from libc.string cimport memcpy, memset
 from operator import methodcaller
 
 from dsm_native._native import waiting
-from dsm_native._native.regions.mapping_arguments import ONE, choose_amount, iterate_pairs
+from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.parsing import as_integer
 from dsm_native._native.replication import locked_updates
 from dsm_native.exceptions import (
@@ -394,17 +393,14 @@ cdef class ReplicaCore(ReplicaReader):
     def __delitem__(self, key):
         self.delete(key)
 
-    @cython.embedsignature(False)  # `inspect` cannot evaluate the default
-    def add(self, key, difference=ONE, *, delta=None, timeout=None, consistency=None):
-        """add($self, key, difference=1, *, delta=None, timeout=None, consistency=None)\n--\n
-        Add to a counter. No completed addition is lost.
+    def add(self, key, delta=1, *, timeout=None, consistency=None):
+        """Add to a counter. No completed addition is lost.
 
         In a sequential region, the sum is exact. Otherwise, additions from other replicas count
         when they arrive, and a concurrent put preserves those that it has not seen.
 
         Args:
             key: The counter's key.
-            difference: The former name of `delta`, and its positional form.
             delta: The amount to add. Defaults to 1.
             timeout: As for `put`.
             consistency: As for `put`.
@@ -412,24 +408,20 @@ cdef class ReplicaCore(ReplicaReader):
         Returns:
             The sum at the home replica.
         """
-        if delta is not None:
-            difference = choose_amount(difference, delta)
-        elif difference is ONE:
-            difference = 1
         cdef dsm_op record
         cdef dsm_part parts[3]
         cdef unsigned char scratch[8]
-        if type(difference) is not int:
-            if (amount := as_integer(difference)) is None:
-                raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
-            difference = amount
-        if not -(1 << 63) <= difference < 1 << 63:
-            raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
+        if type(delta) is not int:
+            if (amount := as_integer(delta)) is None:
+                raise ValueTypeError(f"add() takes an int, not {type(delta).__qualname__}")
+            delta = amount
+        if not -(1 << 63) <= delta < 1 << 63:
+            raise UsageError(f"cannot add {delta}: it does not fit a signed 64-bit counter")
         check_write(region_ready(self))
         _keep = encode_own_key(self, key, scratch, &record.key)
         describe(&record, DSM_OP_ADD, parts, 0, 0, 0)
         record.flags = 0
-        record.argument = <uint64_t><int64_t>difference
+        record.argument = <uint64_t><int64_t>delta
         return <int64_t>self.submit_at(&record, consistency, key, timeout)
 
     def put_many(self, items, *, timeout=None, consistency=None):

@@ -53,7 +53,7 @@ cdef inline object decode_cell(const char *cell):
     if tag < CELL_INT:
         return None if tag == CELL_NONE else <object>(tag == CELL_TRUE)
     data = PyBytes_FromStringAndSize(cell + 5, measure_cell(cell) - 5)
-    return data if tag == CELL_BYTES else pickle.loads(data)
+    return data if tag == CELL_BYTES else stored_names.loads(data)
 
 
 @cython.final

@@ -8,9 +8,9 @@ a round trip has no encoding.
 from __future__ import annotations
 
 from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.values.literals import parse_literal
-from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import numpy as np

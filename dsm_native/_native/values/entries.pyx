@@ -14,6 +14,7 @@ import pickle
 import sys
 from functools import partial
 
+from dsm_native._native.values import stored_names
 from dsm_native._native import upstream
 from dsm_native._native.values import pickles
 from dsm_native._native.values.record_codec import dump_message, load_with_buffers
@@ -143,7 +144,7 @@ cpdef object unpack(object entry):
     elif not is_serialized(entry):
         return entry
     value = load_with_buffers(entry, buffers)
-    return pickle.loads(entry, buffers=buffers) if value is NotImplemented else value
+    return stored_names.loads(entry, buffers=buffers) if value is NotImplemented else value
 
 
 def unpack_all(list entries not None):

@@ -14,9 +14,9 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.hooks import resolve
-from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import (
     CorruptError,
     EnumMemberError,

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-
-from dsm_native._typing import Any
+from typing import Any
 
 ATTEMPTS = 10
 

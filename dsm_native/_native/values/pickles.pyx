@@ -24,8 +24,9 @@ import _pickle as pickle  # `pickle` exports the same objects, but is slow to im
 import struct
 import sys
 from functools import partial
+from io import BytesIO
 
-from dsm_native._native.values import script_names
+from dsm_native._native.values import script_names, stored_names
 from dsm_native._native.containers import reducers as container_reducers
 from dsm_native._native.hooks import resolve
 from dsm_native._native.upstream import fill_value_of
@@ -379,7 +380,12 @@ cdef list framed_parts(bytes pickled, list buffers):
 
 cdef object unpickled(object data, object buffers):
     try:
-        return pickle_loads(data) if buffers is None else pickle_loads(data, buffers=buffers)
+        try:
+            return pickle_loads(data) if buffers is None else pickle_loads(data, buffers=buffers)
+        except (ModuleNotFoundError, AttributeError) as error:
+            if not stored_names.lacks_own_name(error):
+                raise
+        return stored_names.Unpickler(BytesIO(data), buffers=buffers).load()
     except AttributeError as error:
         if b"__main__" in bytes(data):
             error.add_note(

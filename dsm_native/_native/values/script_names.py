@@ -8,5 +8,7 @@ from __future__ import annotations
 
 # name -> (pid, definition). A forked child has another pid, so it publishes for itself.
 published: dict[str, tuple[int, object]] = {}
+# The names that any stored value has used, whether or not a cluster has accepted them.
+pickled_names: set[str] = set()
 # The names that frozen containers may use. A cluster that opens later needs them too.
 frozen_names: set[str] = set()
