@@ -27,12 +27,20 @@ class AccessDeniedError(UsageError):
     """A certificate, a password or a permission is missing or wrong. Retrying does not help."""
 
 
-class WatchSocket(socket.socket):
-    """A socket that continues to receive after a timeout while `keep_waiting` returns True."""
+class PatientSocket(socket.socket):
+    """A socket whose owner decides how long each of the reads of `http.client` may wait.
 
+    Attributes:
+        before_read: Can shorten the timeout, so that a slow reply does not outlast a deadline.
+        keep_waiting: Returns whether a read continues after a timeout.
+    """
+
+    before_read: Callable[[], None] | None = None
     keep_waiting: Callable[[], bool] | None = None
 
     def recv_into(self, *arguments: Any, **keywords: Any) -> int:
+        if self.before_read is not None:
+            self.before_read()
         while True:
             try:
                 return super().recv_into(*arguments, **keywords)
@@ -41,8 +49,8 @@ class WatchSocket(socket.socket):
                     raise
 
 
-class _TLSWatchSocket(WatchSocket, ssl.SSLSocket):
-    """A `WatchSocket` over TLS."""
+class _TLSPatientSocket(PatientSocket, ssl.SSLSocket):
+    """A `PatientSocket` over TLS."""
 
 
 def remove_password(url: str) -> str:
@@ -101,7 +109,7 @@ class Access:
                 context = ssl.create_default_context(cafile=cacert)
                 # CAs from `openssl req -x509` lack extensions that Python 3.13 demands.
                 context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-                context.sslsocket_class = _TLSWatchSocket
+                context.sslsocket_class = _TLSPatientSocket
                 if cert:
                     context.load_cert_chain(cert, key, password="")  # never prompt
                 self._loaded = modified_times, context

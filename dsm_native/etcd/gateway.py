@@ -26,8 +26,7 @@ from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration
-from dsm_native.etcd.access import Access, AccessDeniedError, WatchSocket
-from dsm_native.etcd.wire import encode_post, read_reply
+from dsm_native.etcd.access import Access, AccessDeniedError, PatientSocket
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,
@@ -264,6 +263,8 @@ class Gateway:
         if not self._access.tls:
             connection = http.client.HTTPConnection(member, timeout=seconds)
             connection.connect()
+            connection.sock = PatientSocket(fileno=connection.sock.detach())
+            connection.sock.settimeout(seconds)
             return connection
         context = self._access.load_context()
         connection = http.client.HTTPSConnection(member, timeout=seconds, context=context)
@@ -307,9 +308,16 @@ class Gateway:
         if (seconds := self._start_step(deadline)) != sock.gettimeout():  # saves a system call
             sock.settimeout(seconds)
 
-    def _receive(self, sock: socket.socket, deadline: float) -> bytes:
-        self._limit_step(sock, deadline)
-        return sock.recv(1 << 16)
+    def _receive(
+        self, connection: http.client.HTTPConnection, deadline: float
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        sock = cast("PatientSocket", connection.sock)
+        sock.before_read = lambda: self._limit_step(sock, deadline)
+        try:
+            with connection.getresponse() as response:
+                return response, response.read()
+        finally:
+            sock.before_read = None
 
     def _exchange(
         self, path: str, text: bytes, deadline: float, token: str | None
@@ -320,11 +328,10 @@ class Gateway:
             # A signal handler or finalizer must not find the connection, or it would get the reply.
             index, local.connection, is_reusable = local.member_index, None, False
             try:
-                sock = connection.sock
-                sock.sendall(encode_post(self.members[index], path, _headers(token), text))
+                connection.request("POST", path, text, _headers(token))
                 sent = True  # a partial request has no effect
-                response = read_reply(lambda: self._receive(sock, deadline))
-                is_reusable = not response.is_last
+                response, body = self._receive(connection, deadline)
+                is_reusable = True
             finally:
                 if not is_reusable:
                     connection.close()
@@ -332,11 +339,11 @@ class Gateway:
                     self.close_connection()
                 local.member_index, local.connection = index, connection
             if response.status == 200:
-                reply: dict[str, Any] = json.loads(response.body)
+                reply: dict[str, Any] = json.loads(body)
                 if type(reply) is not dict:
                     raise ValueError("the reply is not from etcd")
-                if response.date:
-                    self.date = response.date, time.monotonic()
+                if date := response.getheader("Date"):
+                    self.date = date, time.monotonic()
         except AccessDeniedError:
             raise
         except (OSError, http.client.HTTPException, ValueError, RecursionError) as error:
@@ -350,7 +357,7 @@ class Gateway:
             self._disconnect()
             raise
         if response.status != 200:
-            self._raise_error_reply(response.status, response.body)
+            self._raise_error_reply(response.status, body)
         return reply
 
     def close_connection(self) -> None:
@@ -440,9 +447,7 @@ class Gateway:
         try:
             member = self.members[self._local.member_index]
             with contextlib.closing(self._connect(member, REQUEST_S)) as connection:
-                if not self._access.tls:
-                    connection.sock = WatchSocket(fileno=connection.sock.detach())
-                cast("WatchSocket", connection.sock).keep_waiting = keep_waiting
+                cast("PatientSocket", connection.sock).keep_waiting = keep_waiting
                 connection.sock.settimeout(REQUEST_S)
                 connection.request("POST", "/v3/watch", json.dumps(request), _headers(self._token))
                 connection.sock.settimeout(quiet_s)
