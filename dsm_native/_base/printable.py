@@ -1,4 +1,4 @@
-"""Escapes users' text, so that a terminal or an XML reader shows it instead of acting on it."""
+"""Formats values for output, and escapes users' text so that no reader acts on it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,23 @@ def escape_line(text: str) -> str:
     return escape_controls(text).replace("\n", "\\n")
 
 
+def escape_metric(text: str, quoted: bool = False) -> str:
+    """Escape a help text, or a quoted label value, for the text format of Prometheus."""
+    escaped = text.replace("\\", "\\\\").replace("\n", "\\n")
+    return escaped.replace('"', '\\"') if quoted else escaped
+
+
 def escape_markup(text: str) -> str:
     """Escape text for an element or a quoted attribute of HTML or SVG."""
     import html  # slow to import, and rarely needed
 
     return html.escape(escape_controls(text))
+
+
+def format_size(count: float) -> str:
+    """Format a number of bytes with a binary unit."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:.1f} TiB"

@@ -31,10 +31,15 @@ SIGNAL_SPREAD_S = 0.25  # between a process's exit and the guard's response to t
 _PROGRAMS = (b"dsm_native.node", b"dsm_native.resident_main")
 
 
-def file_lock(descriptor: int, command: int, kind: int, number: int = 0, count: int = 1) -> int:
+def lock_bytes(descriptor: int, command: int, kind: int, start: int, count: int) -> int:
     """Apply an open file description lock. F_OFD_GETLK returns the conflict."""
-    request = struct.pack("hhqqi4x", kind, os.SEEK_SET, FIRST_BYTE + number, count, 0)
+    request = struct.pack("hhqqi4x", kind, os.SEEK_SET, start, count, 0)
     return int(struct.unpack("hhqqi4x", fcntl.fcntl(descriptor, command, request))[0])
+
+
+def file_lock(descriptor: int, command: int, kind: int, number: int = 0, count: int = 1) -> int:
+    """Call `lock_bytes` for the numbered locks of a control segment."""
+    return lock_bytes(descriptor, command, kind, FIRST_BYTE + number, count)
 
 
 def is_locked(descriptor: int, number: int, count: int = 1) -> bool:

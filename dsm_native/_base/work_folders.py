@@ -17,18 +17,16 @@ import errno
 import fcntl
 import os
 import stat
-import struct
 from contextlib import suppress
 
 from dsm_native._base.file_systems import refresh_path
 from dsm_native._base.standard_streams import move_above_streams
+from dsm_native._base.unit import F_OFD_SETLK, lock_bytes
 from dsm_native._native.arrays.files import OwnedDescriptor, may_chown
 
 WORK_FOLDER = ".frozen-work"
 SLOTS = 1 << 29  # of two bytes, for readers and then for writers. All offsets fit into 31 bits.
 
-_FLOCK = struct.Struct("hhqqi4x")
-_F_OFD_SETLK = 37
 _CREATE_RETRIES = 100
 
 
@@ -92,7 +90,7 @@ def open_locks(folder: str, access: int) -> int:
 
 def lock_slot(number: int, kind: int, slot: int, length: int = 1) -> None:
     """Set or release a lock. Raise BlockingIOError if another one conflicts."""
-    fcntl.fcntl(number, _F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, 2 * slot, length, 0))
+    lock_bytes(number, F_OFD_SETLK, kind, 2 * slot, length)
 
 
 def is_locked(number: int, slot: int) -> bool:

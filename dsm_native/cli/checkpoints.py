@@ -6,10 +6,10 @@ import argparse
 from typing import Any
 
 from dsm_native._base import stale_segments
+from dsm_native._base.printable import format_size
 from dsm_native.cli.output import emit
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import ClusterExistsError
-from dsm_native.health.stats import size
 
 
 def checkpoint(arguments: argparse.Namespace) -> int:
@@ -19,7 +19,7 @@ def checkpoint(arguments: argparse.Namespace) -> int:
     kind = "incremental" if report.incremental else "full"
     line = (
         f"{arguments.name} saved to {arguments.directory}: {kind} checkpoint, "
-        f"{report.objects:,} objects, {size(report.bytes)}"
+        f"{report.objects:,} objects, {format_size(report.bytes)}"
     )
     emit(arguments, report, [line])
     return 0

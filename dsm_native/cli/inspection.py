@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from dsm_native._base import other_releases, stale_segments
+from dsm_native._base.printable import format_size
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
 from dsm_native.attached import MP_STORE_FILE
@@ -16,7 +17,7 @@ from dsm_native.cli.top import inventory_lines
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
 from dsm_native.health.failures import Failure
-from dsm_native.health.stats import lifetime_text, saving_text, size, state_text
+from dsm_native.health.stats import lifetime_text, saving_text, state_text
 
 FAILURES_SHOWN = 8
 
@@ -37,15 +38,16 @@ def ls(arguments: argparse.Namespace) -> int:
             state = f"nodes {entry['alive']}/{entry['nodes']} alive"
             state += " (a task starts them)" * all(node.pid is None for node in nodes)
             detached = "  detached" * entry["detached"]
-            lines.append(f"{name}  {state}  {size(entry['bytes'])}{detached}")
+            lines.append(f"{name}  {state}  {format_size(entry['bytes'])}{detached}")
         except LayoutError as error:
             entry |= {"error": str(error), "layout": stale_segments.other_layout(name)}
             entry["alive"] = len(other_releases.node_processes(name))
             entry["bytes"] = stale_segments.taken_bytes(name)
             entry["detached"] = stale_segments.detached(name)
             lines.append(
-                f"{name}  nodes {entry['alive']} alive  {size(entry['bytes'])}  another release "
-                f"(segment layout {entry['layout']}); `dsm stat {name}` shows the upgrade steps"
+                f"{name}  nodes {entry['alive']} alive  {format_size(entry['bytes'])}  "
+                f"another release (segment layout {entry['layout']}); "
+                f"`dsm stat {name}` shows the upgrade steps"
             )
         except DSMError as error:
             entry["error"] = str(error)
@@ -60,7 +62,7 @@ def ls(arguments: argparse.Namespace) -> int:
             else "kept for the next `open`"
         )
         lines.append(
-            f"{name}  no process attached  {size(stale_segments.taken_bytes(name))}  "
+            f"{name}  no process attached  {format_size(stale_segments.taken_bytes(name))}  "
             f"{detached}; `dsm clean` would delete it"
         )
     dead = [
@@ -86,7 +88,7 @@ def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]
     place = "memory" if stats["name"].endswith(MP_STORE_FILE) else "/dev/shm"
     yield (
         f"cluster {stats['name']}: {stats['stripes']} stripes, replication factor "
-        f"{stats['replication_factor']}, {size(stats['shm_bytes'])} of {place}, "
+        f"{stats['replication_factor']}, {format_size(stats['shm_bytes'])} of {place}, "
         f"{lifetime_text(stats)}"
     )
     if saving := stats["checkpoints"]:
@@ -96,8 +98,9 @@ def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]
         yield (
             f"  node {node}: {state_text(info)}, pid {info['pid'] or '-'}, "
             f"heartbeat {heartbeat}, {info['objects']:,} objects, "
-            f"{size(info['used_bytes'])} in use, {size(info['free_bytes'])} to reuse, "
-            f"{size(info['limbo_bytes'])} held by views"
+            f"{format_size(info['used_bytes'])} in use, "
+            f"{format_size(info['free_bytes'])} to reuse, "
+            f"{format_size(info['limbo_bytes'])} held by views"
         )
     for line in inventory_lines(stats):
         yield f"  {line}"
@@ -120,8 +123,8 @@ def check(arguments: argparse.Namespace) -> int:
     problems = [f"problem: {text}" for text in report.messages]
     repairs = [f"repaired: {text}" for text in report.repairs]
     summary = (
-        f"{report.stripes:,} stripes, {report.objects:,} objects, {size(report.value_bytes)}: "
-        f"{report.problems} problems, {report.repaired} repaired"
+        f"{report.stripes:,} stripes, {report.objects:,} objects, "
+        f"{format_size(report.value_bytes)}: {report.problems} problems, {report.repaired} repaired"
     )
     emit(arguments, report, [*problems, *repairs, summary])
     return 0 if report.clean else 1
@@ -135,7 +138,7 @@ def verify(arguments: argparse.Namespace) -> int:
         raise DSMError(f"{arguments.path}: there is no such file or directory")
     report = verified(arguments.path)
     summary = (
-        f"{report.files} files, {report.frames:,} frames, {size(report.bytes)}: "
+        f"{report.files} files, {report.frames:,} frames, {format_size(report.bytes)}: "
         f"{len(report.problems)} problems"
     )
     lines = [text if text in report.newer else f"damaged: {text}" for text in report.problems]

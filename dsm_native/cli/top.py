@@ -6,7 +6,7 @@ import argparse
 import sys
 from typing import Any
 
-from dsm_native._base.printable import escape_line
+from dsm_native._base.printable import escape_line, format_size
 from dsm_native._base.validation import check_seconds
 from dsm_native._native import steady_time as time
 from dsm_native.cli.output import emit
@@ -19,7 +19,6 @@ from dsm_native.health.stats import (
     rank_objects,
     rank_uses,
     repairs_text,
-    size,
     state_text,
     ttl_text,
 )
@@ -68,12 +67,14 @@ def inventory_lines(stats: dict[str, Any]) -> list[str]:
     """Describe all objects and the use of memory, for `dsm stat` and `dsm top`."""
     lines = region_lines(stats)
     for name, array in stats["arrays"].items():
-        lines.append(f"array {name!r}: {array['shape']} {array['dtype']}, {size(array['bytes'])}")
+        lines.append(
+            f"array {name!r}: {array['shape']} {array['dtype']}, {format_size(array['bytes'])}"
+        )
     lines += resident_lines(stats) + lock_lines(stats)
     for name, channel, count in rank_channels(stats)[:RANKS_MAX]:
         lines.append(
             f"channel {name!r}: {channel['messages']:,} messages of at most "
-            f"{channel['history']:,}, {size(count)}, ttl {ttl_text(channel)}"
+            f"{channel['history']:,}, {format_size(count)}, ttl {ttl_text(channel)}"
         )
     if (more := len(stats["channels"]) - RANKS_MAX) > 0:
         lines.append(f"… and {more:,} more channels; use --json to see all")
@@ -81,9 +82,11 @@ def inventory_lines(stats: dict[str, Any]) -> list[str]:
         lines.append("primitives: " + ", ".join(f"{kind}s {count:,}" for kind, count in counts))
     for failure in stats["background_failures"]:
         lines.append(f"pid {failure['pid']} cannot {failure['step']}: {failure['error']}")
-    lines.append("memory: " + ", ".join(f"{use} {size(count)}" for use, count in rank_uses(stats)))
+    lines.append(
+        "memory: " + ", ".join(f"{use} {format_size(count)}" for use, count in rank_uses(stats))
+    )
     largest = rank_objects(stats)[:RANKS_MAX]
-    return lines + [f"{size(count):>12}  {name!r} ({kind})" for kind, name, count in largest]
+    return lines + [f"{format_size(count):>12}  {name!r} ({kind})" for kind, name, count in largest]
 
 
 def resident_lines(stats: dict[str, Any]) -> list[str]:

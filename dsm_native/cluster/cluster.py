@@ -437,13 +437,13 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
     def _repr_html_(self) -> str:
         import html  # imported on demand
 
-        from dsm_native.health.stats import size
+        from dsm_native._base.printable import format_size
 
         if self.closed:
             return html.escape(repr(self))
         nodes = self.nodes
         alive = sum(node.state == "alive" for node in nodes)
-        stored = size(sum(node.bytes for node in nodes))
+        stored = format_size(sum(node.bytes for node in nodes))
         return (
             f"<b>Cluster {html.escape(self.name)}</b>: {alive} of {len(nodes)} nodes alive, "
             f"{sum(node.objects for node in nodes):,} objects, {stored}<br>"

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from dsm_native._base.printable import escape_markup
+from dsm_native._base.printable import escape_markup, format_size
 from dsm_native._native import steady_time as time
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.stream import Stream, line, outages_of
@@ -25,7 +25,6 @@ from dsm_native.health.stats import (
     rank_uses,
     repairs_text,
     saving_text,
-    size,
     state_text,
     ttl_text,
 )
@@ -195,7 +194,7 @@ class Page:
 
 
 def _state(stats: dict[str, Any]) -> str:
-    kind, taken = lifetime_text(stats), f"uses {size(stats['shm_bytes'])} of /dev/shm"
+    kind, taken = lifetime_text(stats), f"uses {format_size(stats['shm_bytes'])} of /dev/shm"
     if saving := stats["checkpoints"]:
         taken += f" · {escape_markup(saving_text(saving))}"
     return f"{stats['replication_factor']} replicas of each object · {kind} · {taken}"
@@ -210,7 +209,7 @@ def _tiles(history: History) -> str:
     rate = history.rates[-1][1] if history.rates else 0.0
     unstarted = all(state_text(node) == "unstarted" for node in nodes)
     used, taken, limit = history.memory[-1][1], history.stats["shm_bytes"], history.memory_limit
-    limit_text = size(limit).replace(" ", "&nbsp;")
+    limit_text = format_size(limit).replace(" ", "&nbsp;")
     tiles = [
         (
             f"{alive} of {len(nodes)}",
@@ -219,8 +218,8 @@ def _tiles(history: History) -> str:
         ),
         (f"{rate:,.0f}", "tasks per second", line(history.rates, history.now, "rate")),
         (f"{running:,} + {queued:,}", "tasks running + queued", ""),
-        (size(used), "stored data", line(history.memory, history.now, "memory")),
-        (size(taken), f"shared memory, of a limit of {limit_text}", _meter(taken, limit)),
+        (format_size(used), "stored data", line(history.memory, history.now, "memory")),
+        (format_size(taken), f"shared memory, of a limit of {limit_text}", _meter(taken, limit)),
     ]
     for pid, (done, items) in history.maps.items():
         label = f"of {items:,} items mapped by pid {pid}"
@@ -249,18 +248,24 @@ def _progress(history: History) -> str:
 
 
 def _memory(stats: dict[str, Any]) -> str:
-    rows = [(use, size(n), _meter(n, stats["shm_bytes"])) for use, n in rank_uses(stats)]
+    rows = [(use, format_size(n), _meter(n, stats["shm_bytes"])) for use, n in rank_uses(stats)]
     return _table(("use", "memory", ""), rows, "No memory is in use.")
 
 
 def _largest(stats: dict[str, Any]) -> str:
-    rows = [(name, kind, size(count)) for kind, name, count in rank_objects(stats)]
+    rows = [(name, kind, format_size(count)) for kind, name, count in rank_objects(stats)]
     return _table(("name", "kind", "memory"), rows, "Nothing is stored.")
 
 
 def _channels(stats: dict[str, Any]) -> str:
     rows = [
-        (name, _number(entry["messages"]), _number(entry["history"]), ttl_text(entry), size(count))
+        (
+            name,
+            _number(entry["messages"]),
+            _number(entry["history"]),
+            ttl_text(entry),
+            format_size(count),
+        )
         for name, entry, count in rank_channels(stats)
     ]
     heads = ("channel", "messages", "history", "ttl", "memory")
@@ -274,7 +279,7 @@ def _caches(stats: dict[str, Any]) -> str:
         if usage["maxsize"] is not None:
             limit = f"{usage['maxsize']:,} entries"
         elif usage["max_bytes"] is not None:
-            limit = size(usage["max_bytes"])
+            limit = format_size(usage["max_bytes"])
         ratio = f"{hits / (hits + misses):.1%}" if hits + misses else "–"
         rows.append((name, ratio, f"{hits + misses:,}", _number(entries.get(name)), limit))
     return _table(("cache", "hit ratio", "reads", "entries", "bound"), rows, "There are no caches.")
@@ -283,7 +288,7 @@ def _caches(stats: dict[str, Any]) -> str:
 def _nodes(stats: dict[str, Any]) -> str:
     rows = [
         (node, entry["pid"] or "–", state_text(entry), f"{entry['tasks_done']:,}",
-         f"{entry['objects']:,}", size(entry["used_bytes"]))
+         f"{entry['objects']:,}", format_size(entry["used_bytes"]))
         for node, entry in stats["nodes"].items()
     ]  # fmt: skip
     return _table(("node", "pid", "state", "tasks done", "objects", "memory"), rows, "No nodes.")

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from dsm_native._base.printable import escape_metric
 from dsm_native.health.stats import rank_channels
 
 CHANNELS_MAX = 20  # with series of their own; a service may have a channel per job or connection
@@ -27,18 +28,13 @@ NODE_METRICS = {  # name: (type, help text, key in Cluster.stats()["nodes"])
 }
 
 
-def _escaped(text: object, quoted: bool = False) -> str:
-    escaped = str(text).replace("\\", "\\\\").replace("\n", "\\n")
-    return escaped.replace('"', '\\"') if quoted else escaped
-
-
 def family(name: str, kind: str, text: str, samples: Iterable[Sample]) -> str:
     """Format one metric with its samples. A counter's name gets the suffix `_total`."""
     name += "_total" if kind == "counter" else ""
-    lines = [f"# HELP {name} {_escaped(text)}", f"# TYPE {name} {kind}"]
+    lines = [f"# HELP {name} {escape_metric(text)}", f"# TYPE {name} {kind}"]
     for suffix, labels, value in samples:
         inner = ",".join(
-            f'{label}="{_escaped(text_value, True)}"' for label, text_value in labels.items()
+            f'{label}="{escape_metric(str(one), True)}"' for label, one in labels.items()
         )
         lines.append(
             f"{name}{suffix}{{{inner}}} {value!r}" if inner else f"{name}{suffix} {value!r}"

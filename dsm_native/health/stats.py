@@ -89,15 +89,6 @@ def plain(value: Any) -> Any:
 # ---- as text -------------------------------------------------------------------------------------
 
 
-def size(count: float) -> str:
-    """Format a number of bytes with a binary unit."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if count < 1024:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:.1f} TiB"
-
-
 def lifetime_text(stats: dict[str, Any]) -> str:
     """Describe when the cluster stops."""
     if stats["linger_s"] is not None:

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from dsm_native._base.printable import escape_metric
 from dsm_native.health.log import WARNING, get_logger
 
 _NAME_SUFFIXES = {"counter": "_total", "info": "_info"}
@@ -109,14 +110,10 @@ def format_number(number: float) -> str:
     return f"{integer[0]}{'.' if rest else ''}{rest}e+{len(integer) - 1:02d}"
 
 
-def _escape_text(text: str) -> str:
-    return text.replace("\\", "\\\\").replace("\n", "\\n")
-
-
 def _format_sample(sample: Sample, names: dict[str, str]) -> str:
     pairs = []
     for label, value in sorted(sample.labels.items()):
-        escaped = _escape_text(value).replace('"', '\\"')
+        escaped = escape_metric(value, quoted=True)
         if label not in names:
             names[label] = escape_label_name(label)
             if names[label] in ("", "__name__") or [*names.values()].count(names[label]) > 1:
@@ -143,7 +140,7 @@ def _format_family(metric: Metric) -> tuple[str, set[str]]:
     text = []
     for name, lines in sections.items():
         kind = _TEXT_TYPES.get(metric.type, metric.type) if name == main_name else "gauge"
-        text += [f"# HELP {name} {_escape_text(metric.documentation)}\n# TYPE {name} {kind}\n"]
+        text += [f"# HELP {name} {escape_metric(metric.documentation)}\n# TYPE {name} {kind}\n"]
         text += lines
     return "".join(text), {main_name, *names.values()}
 
