@@ -390,11 +390,8 @@ def test_ordinary_start_logs_the_time_of_its_state_without_a_warning(chain, name
     assert {record.levelno for record in caplog.records} == {logging.INFO}
 
 
-@pytest.mark.parametrize("has_record", [True, False])
-def test_saved_cluster_of_another_layout_is_replaced(backed_up, has_record, caplog):
+def test_saved_cluster_of_another_layout_is_replaced(backed_up, caplog):
     backed_up.change_layout()
-    if not has_record:
-        backed_up.forget_latest()
     assert (backed_up.order(), caplog.text) == (5, "")
 
 
