@@ -13,8 +13,8 @@ There are three ways to get a cluster:
 - `attach(name)` attaches to a running cluster.
 
 The public modules are `cachelib`, `channels`, `django`, `dogpile`, `exceptions`, `flask`,
-`joblib_backend`, `limits`, `mp`, `multiprocessing`, `prometheus`, `scale`, `socketio`, `stores`,
-`testing` and `torch`. All others are internal.
+`joblib_backend`, `limits`, `mp`, `prometheus`, `scale`, `socketio`, `stores`, `testing` and
+`torch`. All others are internal.
 
 PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported before pytest starts.
 """
@@ -344,6 +344,7 @@ _hooks.register("sessions", lambda: _import("regions.sessions"))
 _hooks.register("saved caches", lambda: _import("cache.restoring"))
 _hooks.register("saved tasks", lambda: _import("residents.restoring"))
 _hooks.register("open", lambda: _import("cluster.opening").open)
+_hooks.register("manager", lambda: _import("mp").Manager)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)
 
 

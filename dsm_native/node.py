@@ -24,10 +24,9 @@ from typing import Any
 
 from dsm_native._base import ending
 from dsm_native._base.threads import Thread, importing
-from dsm_native._native import open_items, upstream
+from dsm_native._native import open_items
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.replication.custom import drive_custom
-from dsm_native._native.tasks.worker_endpoint import discard_c_output
 from dsm_native._worker.exit import DeputyExit, NodeExit
 from dsm_native._worker.runner import TaskRunner
 from dsm_native.attached import set_current
@@ -37,7 +36,7 @@ from dsm_native.nodes import releases, subprocesses
 from dsm_native.nodes.capture import is_captured
 from dsm_native.nodes.lifetimes import RECOVER_FROM, RECOVERY_SOURCE, note_command
 from dsm_native.nodes.stopping import may_start
-from dsm_native.shipping import definitions, script
+from dsm_native.shipping import definitions
 from dsm_native.tasks import memory_limit
 
 
@@ -65,10 +64,6 @@ def _find_protocol(handle: Handle, number: int) -> Any:
     return find_protocol(handle, number)
 
 
-def _is_fork() -> bool:
-    return "dsm_native.node" not in sys.orig_argv and script.top_level is not None
-
-
 def _serve_as_deputy(name: str, node: int, descriptor: int) -> None:
     """Run the tasks that a node sends over the socket, until it closes that."""
     from dsm_native.tasks.deputies import Link, serve
@@ -76,13 +71,9 @@ def _serve_as_deputy(name: str, node: int, descriptor: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     memory_limit.drop_inherited_ceiling()
     link = Link(descriptor)
-    if _is_fork():  # the node's objects and exit handlers are not the deputy's
-        gc.freeze()
-        upstream.reset_exit_handlers()
-        script.record_given()
     with contextlib.suppress(ClusterNotFoundError, ClosedError):
         cluster = Cluster._of(Handle.attach(name), 10.0)
-        leaving = DeputyExit(cluster, ending.NODES, _is_fork())
+        leaving = DeputyExit(cluster, ending.NODES)
         try:
             tasks = _prepare(cluster, node, descriptor, releases.Release(), link.send)
             if is_captured(1) or is_captured(2):
@@ -92,11 +83,10 @@ def _serve_as_deputy(name: str, node: int, descriptor: int) -> None:
             leaving.run()
 
 
-def main(arguments: list[str] | None = None) -> None:
-    """Run the node with these arguments, or else with those of the command line."""
+def main() -> None:
+    """Run the node with the arguments of the command line."""
     gc.freeze()  # exempt the imported modules from all garbage collections
-    discard_c_output()  # a forked worker would repeat that of its parent
-    name, number, end = arguments or sys.argv[1:]
+    name, number, end = sys.argv[1:]
     if end.startswith("deputy:"):
         _serve_as_deputy(name, int(number), int(end.removeprefix("deputy:")))
         return
@@ -129,7 +119,7 @@ def main(arguments: list[str] | None = None) -> None:
         handle.unlink()
         cluster._shut_down()
         return
-    leaving, has_failed = NodeExit(cluster, tasks, _is_fork()), True
+    leaving, has_failed = NodeExit(cluster, tasks), True
     try:
         with contextlib.suppress(ClosedError):
             Thread(leaving.watch, (stopping, descriptor)).start()

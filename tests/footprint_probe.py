@@ -51,14 +51,12 @@ cache["key"] = 1
 cluster = enter(dsm.open(name, **small))
 (actor := cluster.actor(dict)).get("key").result()
 """,
-    "dsm.Pool": "enter(dsm.Pool(1)).map(abs, [1])",
     "dsm_native.joblib_backend": """
 import dsm_native.joblib_backend
 cluster = enter(dsm.open(name, nodes=2, **small))
 enter(joblib.Parallel(2, backend="dsm_native"))(joblib.delayed(abs)(one) for one in range(2))
 """,
     "dsm_native.mp": "from dsm_native import mp",
-    "dsm_native.multiprocessing": "import dsm_native.multiprocessing",
     "mp.Queue": """
 from dsm_native import mp
 kept = mp.Queue(), mp.JoinableQueue(), mp.SimpleQueue()

@@ -27,13 +27,12 @@ import pytest
 from processes import await_removal, fresh_name, run
 
 import dsm_native as dsm
-from dsm_native import chaos, prometheus, testing
+from dsm_native import Manager, Pool, chaos, prometheus, testing
 from dsm_native._base import stale_segments
 from dsm_native._native.parsing import parse_seconds, parse_size
 from dsm_native.etcd.access import Access
 from dsm_native.etcd.application import parse as parse_address
 from dsm_native.joblib_backend import ClusterBackend
-from dsm_native.multiprocessing import Manager, Pool
 from dsm_native.testing.scenario import rewritten
 
 _numbers = itertools.count()
@@ -677,8 +676,3 @@ def test_etcd_files_may_be_in_the_home_directory_and_have_a_mark(encoding, tmp_p
 def test_scenario_matches_as_editors_save_it(start, newline):
     text = f"{start}a\n----\nA\n\nb\n----\nB\n".replace("\n", newline)
     assert rewritten(text, lambda line: [line.upper()]) == text
-
-
-def test_start_method_may_have_any_letter_case():
-    with dsm.Pool(1, start_method="SPAWN") as pool:
-        assert pool.apply(abs, (-1,)) == 1

@@ -22,7 +22,7 @@ output = tempfile.TemporaryFile("w")
 output.write("row")
 used = os.getpid(), time.process_time()
 """
-WORKERS = {"node": "a node", "pool": "a forked `dsm.Pool` worker", "actor": "an actor"}
+WORKERS = {"node": "a node", "actor": "an actor"}
 TARGETS = tuple(
     Target(f"exit.{name}", f"exit of {what} with 5 million objects ÷ plain Python's", 1.3, 1)
     for name, what in WORKERS.items()
@@ -51,9 +51,6 @@ def exit_plain(source: str) -> float:
 def exit_worker(kind: str, source: str) -> float:
     script = {"__name__": "__main__"}  # its functions are pickled by value, as a script's are
     exec(f"def load(): exec({source!r}, globals()); return used", script)
-    if kind == "pool":
-        pool = dsm.Pool(1, start_method="fork")
-        return follow(*pool.apply(script["load"]), pool.terminate)
 
     class Holder:
         def load(self):

@@ -43,7 +43,7 @@ if __name__ == "__main__":
         assert pool.map(double, range(16)) == list(range(0, 32, 2))
 """
 IMPORTS = {
-    "pool": "from dsm_native import Pool",
+    "pool": "from dsm_native.mp import Pool",
     "standard": "import multiprocessing; Pool = multiprocessing.get_context('fork').Pool",
     "mpire": "from mpire import WorkerPool as Pool",
 }
@@ -154,7 +154,11 @@ def time_maps(create: Callable[[float], Workload], rounds: int, scale: float) ->
             rows = items if isinstance(items, range) else [(item,) for item in items]
             calls["mpire"] = partial(peer.map, function, rows, concatenate_numpy_output=False)
             peer.map(function, rows[:WORKERS], concatenate_numpy_output=False)
-        calls["pool"] = partial(opened.enter_context(dsm.Pool(WORKERS)).map, function, items)
+        calls["pool"] = partial(
+            opened.enter_context(dsm.Pool(cluster=opened.enter_context(dsm.Cluster(WORKERS)))).map,
+            function,
+            items,
+        )
         if create is integers:
             cluster = opened.enter_context(dsm.Cluster(WORKERS))
             calls["cluster"] = partial(cluster.map, function, items)
@@ -216,7 +220,7 @@ TARGETS = (
     Target("map_integers", "1,000,000 integers: `Pool.map` / forked Pool", 1.0, 0.5),
     Target("map_best_peer", "the same / the faster of forked Pool and mpire", 1.0, 0.5),
     Target("map_words", "300,000 lines split into words: `Pool.map` / forked Pool", 1.0, 0.6),
-    Target("map_script", "a script with pandas, 16 items on `Pool(4)` / forked Pool", 1.3, 1.05),
+    Target("map_script", "a script with pandas, 16 items on `mp.Pool(4)` / forked Pool", 1.3, 1.05),
     Target("map_short_tasks", "2,000 tasks of 0.5 ms: `Pool.map` / forked Pool", 1.05, 1.0),
     Target("map_frame_groups", "200 groups with a text column: `Pool.map` / forked Pool", 0.6, 0.3),
     Target("map_large_results", "results of 16 MB: `Pool.map` / forked Pool", 0.16, None),

@@ -34,9 +34,9 @@ def measure(quick: bool) -> Findings:
     found, kinds, cells = Findings(), list_kinds(), {"grid_pool": [], "grid_cluster": []}
     with (
         frozen_heap(),
-        dsm_native.Pool(WORKERS, start_method="fork") as pool,
         multiprocessing.get_context("fork").Pool(WORKERS) as peer,
         dsm_native.Cluster(WORKERS) as cluster,
+        dsm_native.Pool(cluster=cluster) as pool,
     ):
         for kind, (count, create) in kinds.items():
             everything = [create(number) for number in range(2 if quick else count // 2)]

@@ -350,19 +350,6 @@ def format_hit_ratios(result: dict, _: dict) -> str:
     return format_table(("Trace", "dsm_native", "LRU"), lines) if lines else "Not measured.\n"
 
 
-def format_workers(result: dict, _: dict) -> str:
-    """Return the median costs of each size of pool."""
-    lines = [
-        (
-            count,
-            *(two_digits(statistics.median(costs[cost])) for cost in ("memory", "idle", "task")),
-        )
-        for count, costs in result["raw"].get("workers", {}).items()
-    ]
-    heading = ("Workers", "Memory, MiB", "Idle CPU, % of a core", "One task, µs")
-    return format_table(heading, lines) if lines else "Not measured.\n"
-
-
 def format_shared_lines(result: dict, _: dict) -> str:
     """Return the measured contention of each call, and the ceiling that it suggests."""
     lines = []
@@ -405,7 +392,6 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "frozen": format_frozen,
     "frozen_options": partial(format_part, "frozen.options"),
     "hit_ratios": format_hit_ratios,
-    "workers": format_workers,
     "shared_lines": format_shared_lines,
     "instructions": format_instructions,
 }

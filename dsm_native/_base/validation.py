@@ -31,7 +31,6 @@ from dsm_native.exceptions import UsageError
 STRIPES = 1024
 SCRUB_BYTES_PER_S = 16 << 20  # per node
 NODES_MAX = 63
-WORKERS_MAX = 256  # of a pool; those beyond NODES_MAX store no data
 OWN_REGIONS = "\0"  # the prefix of hidden regions
 SAVED_REGIONS = OWN_REGIONS + "+"  # the prefix of the hidden regions that checkpoints include
 START_TIMEOUT_S = 30.0  # for a node's process to be ready

@@ -1,4 +1,4 @@
-"""Explains and adjusts the address space limit (RLIMIT_AS), which also counts shared mappings.
+"""Explains the address space limit (RLIMIT_AS), which also counts shared mappings.
 
 The core fits a new cluster into the limit (csrc/node/fitting.h).
 """
@@ -8,16 +8,11 @@ from __future__ import annotations
 import contextlib
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Iterator
 
 from dsm_native._lifetime.proc import list_mappings
 
 MIB = 1 << 20
 PROGRAM_BYTES = 64 * MIB  # allowed for what an attaching process maps besides the segments
-SPARE_BYTES = 2 * MIB  # enough for a worker above its limit to receive tasks and report errors
-BLOCK_BYTES = 1 << 16  # small enough for malloc to take it from the heap
-
-_heap_top: list[bytes] = []  # keeps malloc from returning the free blocks below it to the system
 
 
 def _get_limits() -> tuple[int, int]:
@@ -78,35 +73,10 @@ def _count_shared_bytes() -> int:
     return 0
 
 
-@contextlib.contextmanager
-def exempting_segments() -> Iterator[None]:
-    """Add the mapped segments to a limit that the block sets, as far as the hard limit allows.
-
-    A worker's initializer sets such a limit for the worker's own memory. The segments then put the
-    worker far above it, so that its heap cannot grow. It continues on blocks that were set aside.
-    """
-    import resource
-
-    before = _get_limits()[0]
-    spare = [bytes(BLOCK_BYTES) for _ in range(SPARE_BYTES // BLOCK_BYTES)]
-    top = max(spare, key=id)
-    try:
-        yield
-    finally:
-        del spare
-    soft, hard = _get_limits()
-    if soft >= 0 and soft != before:
-        _heap_top.append(top)
-        soft += _count_shared_bytes()
-        limits = (soft, resource.RLIM_INFINITY) if hard < 0 else (min(soft, hard), hard)
-        resource.setrlimit(resource.RLIMIT_AS, limits)
-
-
 def explain_memory_error(error: MemoryError) -> None:
-    """Add a note to a task's error if the hard limit leaves no way to exempt the segments."""
+    """Add a note to a task's error if an address space limit may have caused it."""
     with contextlib.suppress(MemoryError, ImportError):
-        soft, hard = _get_limits()
-        if soft == hard >= 0:
+        if (soft := _get_limits()[0]) >= 0:
             error.add_note(
                 f"The worker's address space limit (RLIMIT_AS) of {soft // MIB:,} MiB also counts "
                 f"{_count_shared_bytes() // MIB:,} MiB of shared mappings. To limit only the "

@@ -18,6 +18,7 @@ Hook: TypeAlias = Literal[
     "copy_warnings",  # the module that chooses the remedy for such a copy
     "frozen_pickles",  # the module that loads the pickles of frozen files
     "sessions",  # the module that registers the handovers of locks and queues
+    "manager",  # dsm_native.mp.Manager
     "message_class",  # the type of the messages that a user's protocol receives
     "saved caches",  # the module that describes caches for a checkpoint
     "saved tasks",  # the module that carries detached tasks through a restart

@@ -4,8 +4,8 @@
 it. In a path, `()` stands for an instance. The tests check that each name exists, and run the
 fallbacks. This module imports no optional package that the program has not imported itself.
 
-These patches need no private name: `open` while a worker runs a script's top level, `os._exit` in a
-client, the pickler and resource tracker of `multiprocessing` on a node, and glibc's thresholds.
+These patches need no private name: `os._exit` in a client, the pickler and resource tracker of
+`multiprocessing` on a node, and glibc's thresholds.
 
 Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself, and
 those that show a wait for a future. It gives a future with a large result the field `_dsm_claim`.
@@ -23,29 +23,22 @@ An adapter may override the protected methods and fields of the class that it ex
 from __future__ import annotations
 
 import atexit
-import builtins
 import contextlib
 import gc
-import io
 import operator
 import os
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING:
     from types import FrameType
 
 SYMBOLS = {
-    "atexit:_clear": "Pool does not fork.",
-    "atexit:_run_exitfuncs": "Pool does not fork, and a worker runs exit handlers last.",
-    "weakref:finalize._registry": "Pool does not fork.",
-    "weakref:finalize._exitfunc": "Pool does not fork.",
+    "atexit:_run_exitfuncs": "A worker runs exit handlers last.",
     "threading:_shutdown": "Forked workers join threads last, and caches save without pools.",
     "threading:_register_atexit": "Executors finish their tasks in an ordinary exit handler.",
-    "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
-    "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
     "threading:Event()._cond._lock": "A helper thread notifies the callers of `futures.wait`.",
     "threading:Condition()._waiters": "A wait for futures does not lift the pace of results.",
     "concurrent.futures:Future()._condition": "`Future.result` does not lift the pace of results.",
@@ -72,8 +65,6 @@ SYMBOLS = {
     "logging:_handlerList": "A log handler that only an actor's object holds is not flushed.",
     "queue:_PySimpleQueue": "Under gevent, callbacks wait in a `queue.Queue`.",
     "subprocess:_args_from_interpreter_flags": "Nodes start without the interpreter's options.",
-    "multiprocessing:current_process()._identity": "A pool's worker has only a name.",
-    "multiprocessing:process._ParentProcess": "`parent_process()` is not the pool's owner.",
     "multiprocessing:Lock()._semlock.name": "A lock of the fork context fails in the worker.",
     "multiprocessing.connection:_ForkingPickler": "`mp.Pipe` has the standard speed.",
     "multiprocessing.connection:Connection._read": "`mp.Pipe` has the standard speed.",
@@ -85,7 +76,6 @@ SYMBOLS = {
     "multiprocessing.resource_sharer:_resource_sharer": "A worker's unread tensors are unlimited.",
     "multiprocessing.resource_sharer:_resource_sharer._key": "Its unread tensors are unlimited.",
     "multiprocessing.resource_sharer:_resource_sharer._cache": "Unsent results leak descriptors.",
-    "cloudpickle.cloudpickle:_find_imported_submodules": "A task must import its submodules.",
     "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "Mapped arrays are copied.",
     "joblib._memmapping_reducer:TemporaryResourcesManager._clean_temporary_resources": (
         "Mapped arrays are copied."
@@ -104,7 +94,6 @@ SYMBOLS = {
     "loguru:logger._core.handlers": "Workers use their own sinks.",
     "loguru:logger._core.min_level": "Workers use their own sinks.",
     "loguru:logger._core.activation_list": "Workers use their own sinks.",
-    "loguru:logger._options": "Workers use their own sinks.",
     "tqdm.std:TqdmDefaultWriteLock().locks": "tqdm's lock is pickled as tqdm does it.",
     "torch._utils:ExceptionWrapper": "A batch that cannot be pickled ends the loader's worker.",
     "torch:UntypedStorage._get_shared_fd": "Passing a shared tensor raises UsageError.",
@@ -145,37 +134,15 @@ def has_all(*prefixes: str) -> bool:
 # ---- exit handlers and threads -------------------------------------------------------------------
 
 
-def can_reset_exit_handlers() -> bool:
-    """Return whether `reset_exit_handlers` and `run_exit_handlers` work."""
-    return has_all("atexit:", "weakref:")
-
-
-def reset_exit_handlers() -> None:
-    """In a forked child, drop the exit handlers and finalizers of the parent."""
-    find("atexit:_clear")()
-    registry = find("weakref:finalize._registry")
-    _inherited.extend(registry.values())  # freeing their arguments could run other finalizers
-    registry.clear()
-    atexit.register(find("weakref:finalize._exitfunc"))
-
-
-_inherited: list[Any] = []
+def can_run_exit_handlers() -> bool:
+    """Return whether `run_exit_handlers` works."""
+    return has_all("atexit:")
 
 
 def run_exit_handlers() -> None:
     """Join the threads and run the exit handlers, as the interpreter does before it exits."""
     find("threading:_shutdown", int)()
     find("atexit:_run_exitfuncs")()
-
-
-def target_of(thread: Any) -> Any:
-    """Return the function that a thread runs, or None."""
-    return getattr(thread, "_target", None)
-
-
-def is_foreign_thread(thread: Any) -> bool:
-    """Return whether `threading` only stands in for a thread that it did not start."""
-    return type(thread).__name__ == "_DummyThread"  # gevent has a subclass of the same name
 
 
 def may_block_on_set(event: Any) -> bool:
@@ -276,44 +243,6 @@ def find_held_logging_lock() -> Any:
 # ---- files and memory ----------------------------------------------------------------------------
 
 
-@contextlib.contextmanager
-def opening_with(opener: Callable[[Any, int], int]) -> Iterator[None]:
-    """Give the built-in `open` a default opener in the block. Libraries may retain that version."""
-    original = builtins.open
-
-    def open_file(*args: Any, **kwargs: Any) -> Any:
-        if len(args) < 8 and kwargs.get("opener") is None:
-            kwargs["opener"] = opener
-        return original(*args, **kwargs)
-
-    # Like a builtin, a staticmethod does not bind when a library stores it in a class.
-    replacement = staticmethod(open_file)
-    for module in (builtins, io):
-        vars(module)["open"] = replacement
-    try:
-        yield
-    finally:
-        for module in (builtins, io):
-            if module.open is replacement:
-                vars(module)["open"] = original
-
-
-def list_pending_text(file: io.TextIOWrapper) -> list[str | bytes]:
-    """Return the text that a wrapper has not passed to its buffer. Its `tell` would flush that.
-
-    The result also has the wrapper's `newline` argument, and the input that `next` has read ahead.
-    """
-    import gc
-
-    parts = gc.get_referents(file)
-    if tuple in map(type, parts):  # the decoder's state, so any text is input
-        return []
-    parts.remove(file.encoding)
-    parts.remove(file.errors)
-    parts += [one for part in parts if type(part) is list for one in part]
-    return [one for one in parts if type(one) in (str, bytes)]
-
-
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_BYTES_MAX = 1 << 28  # of freed memory at the top of the heap
 _HEAP_BLOCK_BYTES_MAX = 1 << 25  # the highest value to which glibc raises its own threshold
@@ -336,14 +265,6 @@ def retain_heap(retain: bool) -> None:
 
 
 # ---- multiprocessing -----------------------------------------------------------------------------
-
-
-def set_process_identity(process: Any, number: int, parent: int, sentinel: int) -> None:
-    """Make `multiprocessing` describe this process as a child with this number and parent."""
-    process._identity = (number,)
-    if (kind := find("multiprocessing:process._ParentProcess")) is not None:
-        module = sys.modules["multiprocessing.process"]
-        vars(module)["_parent_process"] = kind("MainProcess", parent, sentinel)
 
 
 def is_importing_main(process: Any) -> bool:
@@ -523,17 +444,6 @@ def read_joblib_environment(backend: Any, jobs: int) -> dict[str, str]:
     return dict(backend._prepare_worker_env(jobs)) if has_all("joblib:") else {}
 
 
-def is_measuring_coverage() -> bool:
-    """Return whether coverage.py runs in this process with `concurrency = multiprocessing`."""
-    is_patched = hasattr(sys.modules.get("multiprocessing"), "_coverage$patched")
-    return is_patched and "COVERAGE_RCFILE" in os.environ
-
-
-def silence_coverage(measurement: Any) -> None:
-    """Turn off the warnings that coverage.py also turns off in a standard worker."""
-    measurement._warn_preimported_source = measurement._warn_no_data = False
-
-
 def find_joblib_memmapping() -> Any:
     """Return the module with which joblib passes arrays through files, or None."""
     return sys.modules["joblib._memmapping_reducer"] if has_all("joblib.") else None
@@ -557,20 +467,6 @@ def detach_loguru_sinks() -> Any:
     core = sys.modules["loguru"].logger._core
     sinks, core.handlers = core.handlers, {}
     return sinks
-
-
-def options_of_logger(logger: Any) -> Any:
-    """Return the bound context of a logger that uses loguru's global sinks, or else None."""
-    is_global = has_all("loguru:") and logger._core is sys.modules["loguru"].logger._core
-    return logger._options if is_global else None
-
-
-def logger_with(options: Any) -> Any:
-    """Return this process's loguru logger with the bound context of another."""
-    from loguru import logger
-
-    own: Any = logger
-    return own if own._options == options else type(own)(own._core, *options)
 
 
 def locate_storage(storage: Any) -> int | tuple[Any, ...]:

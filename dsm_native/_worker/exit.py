@@ -38,7 +38,7 @@ from dsm_native._worker import objects
 from dsm_native.cluster.cluster import Cluster, _close_all
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes import open_files, output, subprocesses
-from dsm_native.nodes.open_files import get_descriptor, is_spared, is_wrapped
+from dsm_native.nodes.open_files import get_descriptor, is_wrapped
 from dsm_native.tasks.nesting import end_at_once
 
 if TYPE_CHECKING:
@@ -77,17 +77,16 @@ def _run_in_time(step: Step, seconds: float) -> None:
 
 
 class Exit:
-    """The steps that all workers share. A forked worker skips the interpreter's own exit."""
+    """The steps that all workers share."""
 
-    def __init__(self, cluster: Cluster, group: int, is_fork: bool = False) -> None:
+    def __init__(self, cluster: Cluster, group: int) -> None:
         self._cluster, self._handle, self._group = cluster, cluster._handle, group
-        self._pid, self._is_fork = os.getpid(), is_fork
+        self._pid = os.getpid()
         self._is_busy = True  # in a call, or waiting for the program's threads
         self._began_at = self._released_at = math.inf
         self._releasing = threading.Lock()
         self._files: list[Any] = []  # those that have outlived the program's objects
         self._archives: list[weakref.ref[Any]] = []  # the open ones, retained or not
-        self._spared: list[Any] = []  # never freed, because a thread refers to this object
         self._shared_steps = self._run_handlers, self._release_objects, self._complete_files
 
     def _take(self, *steps: Step) -> None:
@@ -120,26 +119,24 @@ class Exit:
         self._set_busy(True)
         if self._group == ending.NODES and sum(not one.daemon for one in threading.enumerate()) > 1:
             _run_in_time(self._close_for_threads, 0)
-        if upstream.can_reset_exit_handlers():
+        if upstream.can_run_exit_handlers():
             atexit.register(self._set_busy, False)  # it runs first, just after the threads
             upstream.run_exit_handlers()
-            if (logging := upstream.find_imported("logging")) and not self._is_fork:
+            if logging := upstream.find_imported("logging"):
                 logging.getLogger("dsm_native").propagate = False  # the log files are closed
         self._set_busy(False)
 
     def _release_objects(self) -> None:
         _save_caches()  # their backing stores may use the globals
         with self._releasing:
-            self._files = objects.release_objects(self._spared, self._is_fork)
+            self._files = objects.release_objects()
         _save_caches()
 
     def _complete_files(self) -> None:
         """Leave the archives open if the finalizers of modules have yet to run."""
         archives = open_files.list_archive_types()
-        if self._is_fork:
-            open_files.close_files(self._files, archives)
         open_files.flush_files(self._files)
-        left = [one for one in self._files if type(one) in archives and not is_spared(one)]
+        left = [one for one in self._files if type(one) in archives]
         self._archives = [*map(weakref.ref, left)]
         descriptors = set(map(get_descriptor, left)) - {-1}  # the same in all layers of a file
         layers = [one for one in self._files if get_descriptor(one) in descriptors]
@@ -169,10 +166,7 @@ class Exit:
             flush_output()
             output.close()
         finally:
-            if self._is_fork:
-                finish()
-            else:
-                objects.call_after_modules(finish)
+            objects.call_after_modules(finish)
 
     def _find_time_left(self, limit: float) -> float:
         """Return the rest of a limit. The wait for other workers does not count."""
@@ -191,8 +185,8 @@ class DeputyExit(Exit):
 class NodeExit(Exit):
     """The exit of a node: at the end of its cluster, for its replacement, or after its removal."""
 
-    def __init__(self, cluster: Cluster, tasks: TaskRunner, is_fork: bool) -> None:
-        super().__init__(cluster, ending.NODES, is_fork)
+    def __init__(self, cluster: Cluster, tasks: TaskRunner) -> None:
+        super().__init__(cluster, ending.NODES)
         self._tasks = tasks
         self._has_begun = threading.Event()
         self._is_removed = self._is_replaced = False
@@ -284,7 +278,7 @@ class NodeExit(Exit):
         def complete() -> None:
             self._warn()
             if self._releasing.acquire(blocking=False):
-                files = self._files or objects.release_objects(self._spared, self._is_fork)
+                files = self._files or objects.release_objects()
                 open_files.close_files(files, open_files.list_archive_types())
 
         _run_in_time(complete, limits.EXIT_S if self._is_removed else limits.BUSY_S)

@@ -1,9 +1,8 @@
 """Frees the objects that the program has created in a worker, and finds the files that remain.
 
 The interpreter would never free the script's globals, because the worker's threads refer to them.
-Those that came from the submitter or the script's top level stay, since their finalizers belong to
-that process. One walk over the heap finds the globals and the files. A fork has frozen what it has
-inherited, so the walk omits that.
+Those that came from the submitter stay, since their finalizers belong to that process. One walk
+over the heap finds the globals and the files.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from typing import Any
 from dsm_native._native.tasks.object_graph import select_instances
 from dsm_native._native.upstream import read_frames
 from dsm_native.nodes import open_files
-from dsm_native.shipping import script
 from dsm_native.shipping.namespaces import GIVEN, SENT, Globals, Namespaces, globals_of
 
 
@@ -31,8 +29,6 @@ def _find_globals(found: list[Any]) -> list[Globals]:
     scopes = [one.__globals__ for one in found if type(one) is FunctionType]
     scopes += [names for one in found if type(one) is Namespaces for names in one.shared.values()]
     own = {id(one): one for one in scopes if SENT in one or GIVEN in one}
-    if script.top_level is not None:
-        own[id(script.top_level)] = script.top_level
     for thread, top in read_frames().items():
         for frame, _ in traceback.walk_stack(top) if thread != threading.get_ident() else ():
             own.pop(id(frame.f_globals), None)
@@ -46,8 +42,7 @@ def _list_own_names(names: Globals) -> list[str]:
         finalizer = getattr(type(names.get(name)), "__del__", None)
         return getattr(finalizer, "__globals__", None) is not names
 
-    given = script.given if names is script.top_level else names.get(GIVEN, {})
-    given = given | {name: id(value) for name, value in names.get(SENT, {}).items()}
+    given = names.get(GIVEN, {}) | {name: id(value) for name, value in names.get(SENT, {}).items()}
     items = reversed(names.copy().items())
     own = [name for name, value in items if name[:2] != "__" and id(value) != given.get(name)]
     return sorted(own, key=lacks_finalizer)
@@ -65,7 +60,7 @@ def _find_needed_names(names: Globals) -> set[str]:
     return needed
 
 
-def _free_globals(scopes: list[Globals], must_collect: bool) -> None:
+def _free_globals(scopes: list[Globals]) -> None:
     """Delete the worker's own globals. Those that a finalizer may use are last."""
     first: list[tuple[Globals, str]] = []
     last: list[tuple[Globals, str]] = []
@@ -76,7 +71,7 @@ def _free_globals(scopes: list[Globals], must_collect: bool) -> None:
     for group in first, last:
         for names, name in group:
             names.pop(name, None)
-        if group or (must_collect and group is first):
+        if group or group is first:
             gc.collect()
 
 
@@ -92,34 +87,25 @@ def _close_wrapped(files: list[Any], scopes: list[Globals], archives: tuple[type
         open_files.close_files([one for one in wrapped if id(one) in own], archives)
 
 
-def release_objects(spared: list[Any], is_fork: bool) -> list[Any]:
+def release_objects() -> list[Any]:
     """Free the worker's globals and garbage. Return the files that are still open for writing.
 
     No file is freed before the finalizers that may write to it. No collection frees one either,
     because it could close a descriptor before its buffer.
-
-    Args:
-        spared: Receives the files that must never be freed.
-        is_fork: Whether the process has no exit handler that closes its log handlers.
     """
     archives = open_files.list_archive_types()
     streams: Any = (io.IOBase.__base__, *archives)
-    handlers = (sys.modules["logging"].Handler,) if is_fork else ()
-    found = select_instances(gc.get_objects(), (FunctionType, Namespaces, *streams, *handlers))
+    found = select_instances(gc.get_objects(), (FunctionType, Namespaces, *streams))
     files = [*filter(open_files.is_unfinished, select_instances(found, streams))]
-    logs, scopes = select_instances(found, handlers), _find_globals(found)
+    scopes = _find_globals(found)
     del found
     # Freeing may use up the time. A pipe can block, so it is flushed later.
     open_files.flush_files(one for one in files if os.path.isfile(open_files.get_descriptor(one)))
-    _free_globals(scopes, must_collect=not is_fork)
-    if logs:
-        sys.modules["logging"].shutdown([*map(weakref.ref, logs)])
-    spared += [one for one in files if type(one) not in archives and open_files.is_spared(one)]
+    _free_globals(scopes)
     references = [*map(weakref.ref, files)]
     del files
     files = [file for one in references if (file := one()) is not None]
-    if not is_fork:
-        _close_wrapped(files, scopes, archives)
+    _close_wrapped(files, scopes, archives)
     return files
 
 

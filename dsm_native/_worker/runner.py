@@ -23,7 +23,6 @@ from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._worker.exit import flush_output, list_write_back_caches
-from dsm_native.attached import PRIVATE
 from dsm_native.cluster.residents import Caretaker
 from dsm_native.exceptions import ClosedError, CodeMismatchError, CorruptError, DSMError
 from dsm_native.health.failures import DEATHS, MISSED, event_of
@@ -86,14 +85,12 @@ class TaskRunner:
         return known[1]
 
     def _find_mismatch(self, environment: NodeEnvironment, any_installation: bool = False) -> str:
-        """A pool's workers serve one program, and keep their state for as long as it runs."""
         if environment.submitter.is_bundled and not getattr(sys, "frozen", False):
             raise CodeMismatchError(
                 "cannot run the task: a node cannot import the code of a bundled program; run the "
                 "program with Python"
             )
-        private = self.endpoint.handle.name.endswith(PRIVATE)
-        return "" if private else self._release.admit(environment, any_installation)
+        return self._release.admit(environment, any_installation)
 
     def admit(self, sender: int) -> bool:
         """Return whether to claim a task of another sender. `serve` then reports any error."""
@@ -272,7 +269,6 @@ class TaskRunner:
                 if settings is not None and (spill := self.payloads.decode(*settings).spill):
                     payloads.spill = SpillFile(*spill)
             known = self._senders[sender] = settings, payloads
-        known[1].extension = script.result_extension
         return known[1]
 
     def answer(self, origin: Origin, result: Any) -> None:
@@ -299,13 +295,7 @@ class TaskRunner:
         """Return the reply for a task's exception."""
         if isinstance(error, ClosedError) and self.endpoint.handle.closed:
             raise error
-        payloads, extension = self._payloads_of(origin), None
-        if payloads.extension is not None:
-            from dsm_native.shipping.script_globals import explain
-
-            explain(error)
-            extension = payloads.extension()
-        report = failure(error, extension)
+        payloads, report = self._payloads_of(origin), failure(error)
         try:
             payload, codec, _ = payloads.encode(report)
         except (DSMError, MemoryError):  # an error that fits into the mailbox needs no other space

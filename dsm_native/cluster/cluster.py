@@ -51,7 +51,6 @@ from dsm_native.health import unlinking
 from dsm_native.health.log import EventLog
 from dsm_native.nodes.lifetimes import (
     RECOVERY_SOURCE,
-    TEMPLATE,
     THREADS_PER_NODE,
     revive,
 )
@@ -160,8 +159,6 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         _seed: int = 0,
         _fill: Callable[[Handle], None] | None = None,
         _private: bool = False,
-        _template: object = None,
-        _workers: int = 0,
     ) -> None:
         name = cluster_name_of(name)
         existing = import_guard.existing(name, attached.own(), attached.reattach)
@@ -191,14 +188,13 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         schedule = check_saving(checkpoint_interval, checkpoint_path)
         source = _recovery_source(recover_from, checkpoint_path, settings.recovery)
         name = check_name(import_guard.new_name(_private) if name is None else name)
-        handle = settings.create(name, owned=True, hash_seed=_seed, workers=_workers)
+        handle = settings.create(name, owned=True, hash_seed=_seed)
         if _fill is not None:
             handle.lock_timeout = lock_timeout
             fill_hidden(handle, _fill)
         self._set_up(handle, lock_timeout)
         set_pace(handle, pace)
         self._detached = detach
-        TEMPLATE.set(handle, _template)
         self._start(settings, threads_per_node, source, schedule)
 
     def _start(

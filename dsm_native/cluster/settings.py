@@ -158,7 +158,7 @@ class ClusterSettings:
             )
         return ClusterSettings(**self._requested | {"stripes": stripes})
 
-    def create(self, name: str, *, owned: bool, hash_seed: int = 0, workers: int = 0) -> Handle:
+    def create(self, name: str, *, owned: bool, hash_seed: int = 0) -> Handle:
         """Create the segments of a new cluster.
 
         Args:
@@ -166,7 +166,6 @@ class ClusterSettings:
             owned: Whether the caller owns the cluster. Otherwise `linger` decides when it stops.
             hash_seed: The seed of a saved cluster. If it is given, no process can attach until
                 `Handle.reveal` is called.
-            workers: The number of workers, if it exceeds the limit of nodes.
 
         Raises:
             ClusterExistsError: If the name is in use.
@@ -200,7 +199,6 @@ class ClusterSettings:
             scrub_kib_per_s=values["scrub_bytes_per_s"],
             linger_ms=None if owned else values["linger"],
             virtual_nodes=values["virtual_nodes"],
-            workers=workers,
         )
 
     @property

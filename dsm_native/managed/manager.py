@@ -11,11 +11,12 @@ import operator
 import os
 import secrets
 from collections.abc import Callable, Iterable
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from dsm_native._base.validation import check_name
+from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration
-from dsm_native.attached import MP_PRIVATE, MP_STORE_FILE, PRIVATE, reattach
+from dsm_native.attached import MP_PRIVATE, MP_STORE_FILE, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import SystemCallError
@@ -29,6 +30,7 @@ from dsm_native.pools.pool import Pool
 from dsm_native.sync import barriers, locks, queues
 
 _RUN = secrets.token_hex(4)
+_NO_CLUSTER: list[Any] = [((), {}), ((None,), {}), ((), {"cluster": None})]  # as arguments
 
 
 def new_name() -> str:
@@ -45,36 +47,43 @@ def _can_guard_hold_file() -> bool:
     return not lacks_interpreter() and (os.getuid(), os.getgid()) == (os.geteuid(), os.getegid())
 
 
-class Manager:
+def _open_private() -> Cluster:
+    """Open the cluster of this process's `mp` managers. It has no node that could fail."""
+    stem = f"manager{os.getpid()}.{_RUN}"
+    if _can_guard_hold_file():
+        with contextlib.suppress(SystemCallError):  # a sandbox may refuse the memory file
+            return open_cluster(stem + MP_STORE_FILE)
+    return open_cluster(stem + MP_PRIVATE, replication_factor=1)
+
+
+class _WithoutCluster(type):
+    """Makes `Manager()` return `mp.Manager()`."""
+
+    if not TYPE_CHECKING:  # the types are those of `__init__`
+
+        def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+            if cls is Manager and (args, kwargs) in _NO_CLUSTER:
+                return hooks.resolve("manager")()
+            return super().__call__(*args, **kwargs)
+
+
+class Manager(metaclass=_WithoutCluster):
     """Creates objects that processes share, as `multiprocessing.Manager()` does.
 
-    A script usually needs `dsm_native.mp.Manager` instead, which frees unused objects.
-
     The objects can be passed to processes and tasks, and stored in each other. They exist until
-    the manager's cluster stops.
+    the cluster stops.
 
     Args:
-        cluster: The cluster that stores the objects. By default, all managers of this process share
-            a private cluster without node processes. It stops when they have all been shut down
-            and no other process uses it.
+        cluster: The cluster that stores the objects. Without it, the call returns
+            `dsm_native.mp.Manager()`, which frees unused objects.
     """
-
-    _suffix = PRIVATE
-    _replicas: int | None = None
 
     def __init__(self, cluster: Cluster | str | None = None) -> None:
         if isinstance(cluster, str):
             cluster = cast(Cluster, reattach(check_name(cluster)))
         self._given = cluster
-        self._cluster = cluster or self._open_private()
+        self._cluster = cluster or _open_private()
         self._region = managed_region(self._cluster._handle)
-
-    def _open_private(self) -> Cluster:
-        stem = f"manager{os.getpid()}.{_RUN}"
-        if self._suffix == MP_PRIVATE and _can_guard_hold_file():
-            with contextlib.suppress(SystemCallError):  # a sandbox may refuse the memory file
-                return open_cluster(stem + MP_STORE_FILE)
-        return open_cluster(stem + self._suffix, replication_factor=self._replicas)
 
     # The method names are those of `multiprocessing`.
     # ruff: noqa: N802
@@ -207,16 +216,15 @@ class Manager:
         initargs: Iterable[Any] = (),
         maxtasksperchild: Count | None = None,
     ) -> Pool:
-        """Create a pool. It uses the nodes of the manager's `cluster`, if one was given.
+        """Create a pool on the nodes of the manager's cluster.
 
         Args:
-            processes: The number of workers.
+            processes: The most calls that run at once.
             initializer: Runs once in each worker, before its first task.
             initargs: The arguments of `initializer`.
             maxtasksperchild: The number of tasks after which a worker is replaced.
         """
-        given = self._given
-        return Pool(processes, initializer, initargs, maxtasksperchild, cluster=given)
+        return Pool(processes, initializer, initargs, maxtasksperchild, cluster=self._cluster)
 
     # ---- shutdown --------------------------------------------------------------------------------
 

@@ -18,7 +18,6 @@ from dsm_native._base.per_process import PerProcess
 from dsm_native._base.standard_streams import fill_closed_streams
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.attached import MP_PRIVATE
 from dsm_native.exceptions import ClosedError
 from dsm_native.managed import manager
 from dsm_native.managed.owned import primitives, semaphores
@@ -37,9 +36,6 @@ _exit_hooks: PerProcess[dict[int, util.Finalize]] = PerProcess(dict)
 
 class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
     """A `SyncManager` without a server process. An object ends with its last proxy."""
-
-    _suffix = MP_PRIVATE
-    _replicas = 1  # the cluster has no node that could fail
 
     def __init__(self, context: BaseContext) -> None:
         fill_closed_streams()

@@ -11,7 +11,6 @@ import contextlib
 import os
 import threading
 from collections.abc import Mapping
-from typing import Any
 
 from dsm_native import attached
 from dsm_native._base.log import warn
@@ -50,7 +49,6 @@ from dsm_native.nodes.stopping import may_start
 POLL_S = 0.05  # between checks whether a process that is starting has exited
 CHILD_START_S = 3.0  # for a spawned child to attach, if its parent is killed while it starts
 THREADS_PER_NODE: HandleSlot[int | None] = HandleSlot()  # the value that this process was given
-TEMPLATE: HandleSlot[Any] = HandleSlot()  # the `Template` that forks the nodes
 RECOVERY_SOURCE: HandleSlot[str] = HandleSlot()  # the path of `recover_from`
 RECOVER_FROM = "DSM_RECOVER_FROM"  # the variable that passes it to a node
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import gc
 import io
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from dsm_native._base.log import warn
-from dsm_native._native.tasks.object_graph import select_instances
 from dsm_native.nodes import output
 
 NAMED_FILES_MAX = 10  # in a warning
@@ -26,7 +24,6 @@ _ARCHIVES = {  # only `close` completes these; an earlier one may write into a l
     "compression.zstd": "ZstdFile",
 }
 _LAYERS = ("buffer", "raw", "fileobj", "fp", "_fp")  # the attributes with the file below a file
-exemptions: list[Callable[[Any], bool]] = []  # each selects files that the exit must skip
 
 
 @contextlib.contextmanager
@@ -51,11 +48,6 @@ def get_descriptor(file: Any) -> int:
     return -1
 
 
-def is_spared(file: Any) -> bool:
-    """Return whether the exit must neither flush nor close a file."""
-    return any(is_exempt(file) for is_exempt in exemptions)
-
-
 def is_wrapped(file: Any) -> bool:
     """Return whether a file, or a layer below it, has a class from outside the standard library."""
     with contextlib.suppress(Exception):
@@ -72,12 +64,6 @@ def list_archive_types() -> tuple[type, ...]:
     return tuple(one for one in loaded if isinstance(one, type))
 
 
-def list_file_objects(*kinds: type) -> list[Any]:
-    """Return all buffered files, archives and instances of `kinds`. This visits every object."""
-    kinds += BUFFERED_TYPES + list_archive_types()
-    return [one for one in select_instances(gc.get_objects(), kinds) if type(one) in kinds]
-
-
 def is_unfinished(archive: Any) -> bool:
     """Return whether a file or archive is open for writing."""
     with contextlib.suppress(Exception):  # its constructor has failed
@@ -87,16 +73,11 @@ def is_unfinished(archive: Any) -> bool:
     return False
 
 
-def is_writable(archive: Any) -> bool:
-    """Return whether a file or archive is open for writing to a descriptor."""
-    return is_unfinished(archive) and get_descriptor(archive) >= 0
-
-
 def flush_files(files: Iterable[Any]) -> None:
     """Flush the buffered files among the objects."""
     for file in files:
         with _logging_disk_errors():
-            if issubclass(type(file), BUFFERED_TYPES) and not is_spared(file):
+            if issubclass(type(file), BUFFERED_TYPES):
                 file.flush()
 
 
@@ -115,9 +96,8 @@ def close_files(files: list[Any], archive_types: tuple[type, ...]) -> None:
 
     for file in sorted(filter(is_unfinished, files), key=find_layer):
         with _logging_disk_errors():
-            if not is_spared(file):  # closing an earlier one may have written to it
-                is_standard = type(file) not in archive_types and get_descriptor(file) in (1, 2)
-                (file.flush if is_standard else file.close)()
+            is_standard = type(file) not in archive_types and get_descriptor(file) in (1, 2)
+            (file.flush if is_standard else file.close)()
 
 
 def _list_written_paths(pid: int) -> list[str]:

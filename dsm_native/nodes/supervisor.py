@@ -15,7 +15,6 @@ from dsm_native._native.cluster.members import report_exit, report_kill
 from dsm_native._native.cluster.nodes import node_state, worker_table
 from dsm_native._native.tasks.mailbox import Mailbox
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.lifetimes import TEMPLATE
 from dsm_native.nodes.restart import find_ready_pids
 from dsm_native.nodes.status import NodeStatus
 from dsm_native.nodes.stopping import may_start
@@ -54,8 +53,6 @@ class Supervisor(NodeStatus):
                 worker.end(deadline)
             else:
                 worker.let_go()
-        if (template := TEMPLATE.pop(self._handle)) is not None:
-            template.close()
 
     # ---- for the scheduler -----------------------------------------------------------------------
 

@@ -1,9 +1,9 @@
 """One node's process: starting it, detecting its exit and starting it again.
 
 A node runs dsm_native's own module, so scripts without a main guard, notebooks and standard input
-work. A pool's node may be a fork instead (template.py). Its socket tells it when the owner has
-gone. Tasks pass through shared memory. Apart from start and end, only the collector thread calls
-these methods (supervisor.py), so Ctrl-C cannot leave a replacement half done.
+work. Its socket tells it when the owner has gone. Tasks pass through shared memory. Apart from
+start and end, only the collector thread calls these methods (supervisor.py), so Ctrl-C cannot leave
+a replacement half done.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.nodes.launch import command, load_subprocess, start_process
-from dsm_native.nodes.lifetimes import TEMPLATE, environment_of
+from dsm_native.nodes.lifetimes import environment_of
 from dsm_native.nodes.restart import Restarts, describe_exit
 from dsm_native.nodes.strays import kill_strays
 
@@ -49,10 +49,6 @@ class Worker:
         """Start a process. It marks its slot as ready later."""
         self.ready = False
         self.started_at = time.monotonic()
-        if (template := TEMPLATE.peek(self._handle)) is not None:
-            child, self.socket = template.start([self._handle.name, str(self.node)])
-            self.process, self.pid = child, child.pid
-            return
         ours, theirs = _socket.socketpair()
         try:
             words = [*command(), self._handle.name, str(self.node), str(theirs.fileno())]

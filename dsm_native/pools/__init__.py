@@ -1,1 +1,1 @@
-"""`dsm_native.Pool`, the equivalent of `multiprocessing.Pool()` on a cluster."""
+"""`dsm_native.Pool`, the methods of `multiprocessing.Pool` on the nodes of a cluster."""

@@ -35,7 +35,7 @@ Result = TypeVar("Result", AsyncResult, ResultIterator)
 
 
 class PoolCalls:
-    """The base class of `Pool`, which sets these attributes and owns the workers."""
+    """The base class of `Pool`, which sets these attributes."""
 
     _submitter: Submitter
     _processes: int

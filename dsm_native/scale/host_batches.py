@@ -15,11 +15,11 @@ from concurrent.futures import CancelledError
 from itertools import chain, groupby
 from typing import Any
 
+from dsm_native._base.stacks import describe_final_stack
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
-from dsm_native.mp.deaths import STACK_CHARACTERS_MAX
-from dsm_native.mp.stacks import describe_call, format_stack
+from dsm_native.mp.stacks import describe_call
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALL, LISTED, TIMED
 from dsm_native.scale.dask_attempts import POLL_S, get_attempt
 from dsm_native.scale.messages import NUMBERS, Chunk, Reply, encode_failure
@@ -194,6 +194,4 @@ class _Batch:
             text = f"a call lost {place} {attempt}: {error.ending} {activity}"
         else:
             text = f"cannot run {call} on host {os.uname().nodename!r}: {error}"
-        if stack := format_stack(dump, all_threads=False)[-STACK_CHARACTERS_MAX:]:
-            text += f"\nStack of the worker (most recent call last):\n{stack}"
-        return type(error)(text, error.pid, error.ending)
+        return type(error)(text + describe_final_stack(dump), error.pid, error.ending)

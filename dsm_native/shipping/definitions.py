@@ -17,7 +17,6 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from functools import partial
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -284,14 +283,5 @@ def _find(name: str) -> Any:
 
 def install_on_node() -> None:
     """Make a node's `__main__` resolve the submitter's definitions."""
-    if script.top_level is None:
-        sys.modules.update(dict.fromkeys(pickling.MAIN, MainModule(sys.modules["__main__"], _find)))
-    else:
-        script.resolve_missing_names(_find)
+    sys.modules.update(dict.fromkeys(pickling.MAIN, MainModule(sys.modules["__main__"], _find)))
     pickling.serve(arrive)
-
-
-def adopt_top_level(module: ModuleType) -> None:
-    """On a running node, replace `__main__` with the module in which the script is about to run."""
-    script.adopt(module)
-    script.resolve_missing_names(_find)

@@ -89,6 +89,6 @@ def note(value: Any) -> None:
     if type(value).__module__ == "multiprocessing.synchronize" and upstream.is_unnamed_lock(value):
         raise UsageError(
             "cannot send a Lock, Value, Array, Queue or Event to a node: it was created for the "
-            '"fork" start method; import it from dsm_native.multiprocessing'
+            '"fork" start method; create it with multiprocessing.get_context("spawn")'
         )
     child.append(value)

@@ -5,21 +5,9 @@ No library is imported here until one of its objects is pickled or unpickled.
 
 from __future__ import annotations
 
-import gc
 import importlib
 import sys
 from typing import Any
-
-from dsm_native._native import upstream
-
-
-def reduce_for_pool(value: Any, _by_value: Any = None) -> Any:
-    """Return the reduction of a loguru logger, or None for other values."""
-    kind = type(value)
-    is_logger = kind.__name__ == "Logger" and kind.__module__.partition(".")[0] == "loguru"
-    if is_logger and (options := upstream.options_of_logger(value)) is not None:
-        return upstream.logger_with, (options,)
-    return None
 
 
 def reduce_tqdm_lock(value: Any) -> Any:
@@ -54,31 +42,6 @@ def _rebuild_tqdm_lock(named_lock: Any) -> Any:
     return lock
 
 
-def list_compiled_functions() -> list[Any]:
-    """Return the functions of Numba that have machine code, which their pickles lack."""
-    attributes = {
-        id(kind): (kind, attribute)
-        for module, name, attribute in _COMPILED
-        if (kind := getattr(sys.modules.get(module), name, None))
-    }
-    if not attributes:
-        return []
-    # Each instance refers to its class. The collector omits the objects of `gc.freeze`.
-    found = gc.get_referrers(*(kind for kind, _ in attributes.values()))
-    return [
-        one
-        for one in (*found, *vars(sys.modules["__main__"]).values())
-        if id(type(one)) in attributes and getattr(one, attributes[id(type(one))][1], None)
-    ]
-
-
-# A class with its module, and the attribute that is empty until a function is compiled.
-_COMPILED = (
-    ("numba.core.registry", "CPUDispatcher", "signatures"),
-    ("numba.np.ufunc.dufunc", "DUFunc", "types"),
-    ("numba.np.ufunc.gufunc", "GUFunc", "types"),
-    ("numba.core.ccallback", "CFunc", "address"),
-)
 _ABSENT = object()
 _WITH_GLOBAL_GENERATOR = ("random", "numpy.random")
 _GENERATORS = {

@@ -7,7 +7,6 @@ value that they had at submission.
 
 A class exists once per process, but cached functions may have brought it in different states. Each
 function's state is restored when it is called. A thread is in at most one `Namespaces`.
-Workers that have run the script's top level use script_globals.py instead.
 """
 
 from __future__ import annotations
@@ -267,12 +266,6 @@ def name_function(function: FunctionType, arrive: Callable[[], None]) -> None:
     arrive()
     if _state.loading is not None:
         _state.named.arrivals[function] = arrive
-
-
-def restore_before_calls(restore: Callable[[], None]) -> None:
-    """Have the function that is being unpickled call `restore` before each of its tasks."""
-    if _state.loading is not None:
-        _state.restorers.append(restore)
 
 
 def take_globals(namespace: Globals, values: Globals) -> Globals:

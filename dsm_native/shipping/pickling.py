@@ -47,7 +47,6 @@ from dsm_native.shipping import (
     inheritance,
     libraries,
     namespaces,
-    script,
     symbols,
     tensors,
     text_files,
@@ -651,8 +650,6 @@ def _patch_reduction(reduction: Any) -> None:
 
 def _reduce_for_children(_pickler: Any, value: Any) -> Any:
     if isinstance(value, (type, FunctionType, *WRAPPER_REDUCERS)) and value.__module__ == MAIN[0]:
-        if script.is_inherited(value):  # the pool's owner may be the receiver
-            return NotImplemented
         views = functools.partial(shared_views.refer, [])  # the definition retains its arrays
         return _arrive_in_child, (pickled(value, views=views), id(value), number_of(value))
     return NotImplemented
@@ -682,5 +679,5 @@ def serve(arrive: Callable[[str, Any, int], None]) -> None:
     global _on_node, _arrive
     _on_node, _arrive = True, arrive
     sys.meta_path.insert(0, _Finder)
-    for name in _PATCHES.keys() & sys.modules.keys():  # a fork has inherited them
+    for name in _PATCHES.keys() & sys.modules.keys():
         _PATCHES[name](sys.modules[name])

@@ -18,12 +18,6 @@ class Script(NamedTuple):
 
 renewed = 0  # counts the definitions that this process has published to the nodes
 _served: Script | None = None
-# On a pool's worker that is a fork or has run the script: the script's globals, a test for the
-# definitions that the parent has too, and the factory of the pickler extension for results.
-top_level: dict[str, Any] | None = None
-given: dict[str, int] = {}  # the ids of the values in `top_level` that the worker has not set
-is_inherited: Callable[[Any], bool] = lambda _definition: False  # noqa: E731
-result_extension: Callable[[], Any] | None = None
 
 
 def served() -> Script:
@@ -50,30 +44,6 @@ def serve(script: Script, changes: int) -> None:
         vars(main).pop("__file__", None)
         if script.file is not None:
             main.__file__ = script.file
-
-
-def adopt(module: ModuleType) -> None:
-    """Make a module that holds the script's top level this worker's `__main__`."""
-    global top_level
-    top_level = vars(module)
-    sys.modules.update(__main__=module, __mp_main__=module)
-
-
-def record_given() -> None:
-    """Note that the worker has set none of the current globals of the adopted script."""
-    given.update({name: id(value) for name, value in (top_level or {}).copy().items()})
-
-
-def resolve_missing_names(find: Callable[[str], Any]) -> None:
-    """Have an adopted `__main__` pass the names that it lacks to `find`."""
-    module = sys.modules["__main__"]
-
-    def find_attribute(_module: ModuleType, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        return find(name)
-
-    module.__class__ = type("module", (type(module),), {"__getattr__": find_attribute})
 
 
 class MainModule(ModuleType):

@@ -14,7 +14,6 @@ import re
 import sys
 from typing import Any
 
-from dsm_native._lifetime.proc import list_mappings
 from dsm_native._native import upstream
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping.import_guard import find_ancestors
@@ -33,13 +32,6 @@ def is_shared_on_purpose(file: str) -> bool:
     """Return False for the file of a tensor that another process has sent to this one."""
     found = _FILE_NAME.search(file)
     return found is None or int(found[1]) in _senders or int(found[1]) in _lineage(os.getpid())
-
-
-def maps_received_tensors() -> bool:
-    """Return whether a forked child could write to a tensor that tasks must get as a copy."""
-    if "torch" not in sys.modules:
-        return False
-    return not all(is_shared_on_purpose(one.path) for one in list_mappings("/torch_"))
 
 
 def find_borrowed_storage(value: Any) -> Any:

@@ -63,7 +63,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import attach_clocks
-from dsm_native.shipping.pickling import MAIN, Extension, pickled
+from dsm_native.shipping.pickling import MAIN, pickled
 from dsm_native.shipping.pickling import Encoded as Encoded
 from dsm_native.shipping.unchanged import (
     ENTRIES_MAX,
@@ -241,8 +241,6 @@ class Payloads:
         self._region: RegionCore | None = None
         self._is_shm_small: bool | None = None
         self.spill: SpillFile | None = None  # the submitter's file
-        self.extension: Callable[[], Extension] | None = None  # creates one for each pickle
-        self._known_script: tuple[Any, Any] = None, None  # that factory, and its `Known`
         self._pickles = Memo()  # of functions and classes
         self._idle_picklers: dict[tuple[int, ...], ItemPickler] = {}  # by the types of their values
 
@@ -335,15 +333,7 @@ class Payloads:
     ) -> Result:
         """Return an earlier result of `compute` if nothing within its inputs has changed."""
         key = tuple(map(id, inputs))
-        return self._pickles.get(key, self._describe_script(), compute, inputs, instead)
-
-    def _describe_script(self) -> tuple[Any, Any]:
-        extension, known = self._known_script
-        if extension is not self.extension:
-            extension = self.extension
-            known = extension and getattr(extension(), "known", None)
-            self._known_script = extension, known
-        return extension, known and known.get_state()
+        return self._pickles.get(key, None, compute, inputs, instead)
 
     def _pickle_instances(self, value: Any, classes: list[type]) -> tuple[bytes | None, list[Any]]:
         kinds = tuple(map(id, classes))
@@ -366,7 +356,7 @@ class Payloads:
         """Return a prepared table or None, and its list if the value holds one of its constants."""
         key = id(tuple), *map(id, definitions)
         try:
-            entry = self._pickles.find(key, self._describe_script()) or self._reuse(
+            entry = self._pickles.find(key, None) or self._reuse(
                 [tuple, *definitions], partial(self._pickle_table, definitions), tuple
             )
         except Exception:  # the general pickler reports it
@@ -458,12 +448,7 @@ class Payloads:
             buffers.append(raw)
             return False
 
-        extension: Any = None if self.extension is None else self.extension()
-        if hasattr(extension, "tables"):
-            extension.tables = tables
-        data = pickled(
-            value, buffer_callback, buffers.clear, extension=extension, shared=shared, tables=tables
-        )
+        data = pickled(value, buffer_callback, buffers.clear, shared=shared, tables=tables)
         return data, buffers, shared
 
     def _encode(self, value: Any, small: int, large: int) -> Encoded:

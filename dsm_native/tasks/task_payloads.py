@@ -43,8 +43,7 @@ from dsm_native._native.tasks.worker_channel import Task
 from dsm_native.arrays.shared_views import count_new_bytes, needs_reducer
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance, unchanged
-from dsm_native.shipping.costly_globals import CALL_S_MIN, CostMeter
-from dsm_native.shipping.namespaces import list_wrapped, name_of
+from dsm_native.shipping.namespaces import list_wrapped
 from dsm_native.shipping.tables import Tables
 from dsm_native.tasks.chunk_input import are_stored
 from dsm_native.tasks.copy_space import HAS_LIMIT, crowds_copies
@@ -87,7 +86,7 @@ class TaskPayloads(Payloads):
         self.stored, self._copied = Tally(), Tally()  # live stored buffers, and snapshots
         self.is_backlogged: Callable[[], bool] = bool  # whether a new task would have to wait
         self.spill = SpillFile.create()
-        self._meter, self._expires_at = CostMeter(), 0.0
+        self._expires_at = 0.0
         self._tables = unchanged.Memo()
 
     def read_only(self) -> TaskPayloads:
@@ -164,16 +163,9 @@ class TaskPayloads(Payloads):
 
     def encode_function(self, function: Any) -> Encoded:
         """Encode a function, or an initializer with its arguments."""
-        start, parts = time.thread_time(), list_wrapped(function)
-        encoded = self._encode_function(function, parts)
-        if (spent_s := time.thread_time() - start) >= CALL_S_MIN:
-            self._meter.add(spent_s, name_of(function), parts, self.extension and self.extension())
-        return encoded
-
-    def _encode_function(self, function: Any, parts: list[Any]) -> Encoded:
         try:
             data, buffers, shared = self._reuse(
-                parts, functools.partial(self._pickle_function, function)
+                list_wrapped(function), functools.partial(self._pickle_function, function)
             )
             payload, codec, held = self.pack(data, buffers, PICKLE, SPLIT_PICKLE)
             return store_deferred(payload, codec, held), codec, (held, shared) if shared else held

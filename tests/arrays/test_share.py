@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import share_calls as calls
+from cluster_pools import cluster_pool
 from processes import TIMEOUT_S, environment, eventually, expect_line, node_pids, run, started
 
 import dsm_native as dsm
@@ -90,7 +91,7 @@ def test_task_writes_through_any_view(shared, view):
     assert array.tobytes() == expected.tobytes()
 
 
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 def test_maps_write_to_rows_and_records(create):
     with create(2) as pool:
         for shape in (500, 3), (4, 10_000):

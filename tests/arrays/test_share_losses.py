@@ -12,6 +12,7 @@ from collections import UserDict, deque
 import numpy as np
 import pytest
 import share_calls as calls
+from cluster_pools import cluster_pool
 from processes import environment, run
 
 import dsm_native as dsm
@@ -20,7 +21,7 @@ from dsm_native._base import log
 from dsm_native.shipping.pickling import pickle_for_host
 
 
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 def test_task_writes_to_scattered_rows_of_a_frame(create):
     pandas = pytest.importorskip("pandas")
     with create(1) as pool:
@@ -34,7 +35,7 @@ def test_task_writes_to_scattered_rows_of_a_frame(create):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 def test_task_writes_to_subclasses_of_tensors(create):
     torch = pytest.importorskip("torch")
     with create(1) as pool:
@@ -80,7 +81,7 @@ def test_returned_row_of_a_frozen_tensor_holds_no_other_row():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 def test_empty_slice_leaves_its_tensor_on_the_shared_array(create, caplog, monkeypatch):
     torch = pytest.importorskip("torch")
     monkeypatch.setattr(log, "_reported", {})
@@ -93,7 +94,7 @@ def test_empty_slice_leaves_its_tensor_on_the_shared_array(create, caplog, monke
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 @pytest.mark.parametrize("zeros", [np.zeros, dsm.zeros])
 def test_call_warns_if_it_omits_a_gradient_on_a_shared_array(create, zeros, caplog, monkeypatch):
     torch = pytest.importorskip("torch")
@@ -113,7 +114,7 @@ def test_call_warns_if_it_copies_a_typed_storage_on_a_shared_array(caplog, monke
     torch = pytest.importorskip("torch")
     monkeypatch.setattr(log, "_reported", {})
     shared = torch.from_numpy(dsm.zeros(1))
-    with dsm.Pool(1) as pool:
+    with cluster_pool(1) as pool:
         for tensor in shared.clone(), shared:
             pool.apply(id, [tensor.storage()])
             assert ("copy of a TypedStorage" in caplog.text) == (tensor is shared)
@@ -136,7 +137,7 @@ for item in tensor.clone(), tensor:
     assert "put\nput\nPyTorch moves a tensor" in ended.stderr
 
 
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 def test_call_warns_if_it_copies_a_ctypes_object_on_a_shared_array(create, caplog, monkeypatch):
     shared = ctypes.c_double.from_buffer(dsm.zeros(1))
     with create(1) as pool:
@@ -165,7 +166,7 @@ assert "torch.storage" in homes and "dsm_native" not in str(homes), homes
     assert ended.returncode == 0, ended.stderr
 
 
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 @pytest.mark.parametrize("path", ["pickle.PickleBuffer", "pyarrow.py_buffer"])
 @pytest.mark.parametrize("length", [2, 100_000])
 def test_call_warns_if_it_copies_a_buffer_on_a_shared_array(
@@ -307,7 +308,6 @@ PROGRAMS = {
     "process": "mp.get_context('forkserver').Process(target=fill, args=[1]).start()",
     "node": "import job\n    with dsm.Cluster(1) as cluster: cluster.map(job.fill, [1, 2])",
     "idle node": "import job\n    with dsm.Cluster(1) as cluster: await_warning(cluster, job)",
-    "older pool": "with dsm.Pool(1) as p: import job; p.map(job.fill, [1, 2])",
     "standard reader": "p = standard.Pool(1); out[:] = 1; p.map(read, [1]); p.close(); p.join()",
     "zero": "with spawn.Pool(1) as p: p.apply_async(write_and_fail, ['out']).wait()",
     "change": "with spawn.Pool(1) as p: p.apply_async(write_and_fail, ['table']).wait()",

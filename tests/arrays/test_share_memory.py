@@ -13,6 +13,7 @@ import tracemalloc
 import numpy as np
 import pytest
 import share_calls as calls
+from cluster_pools import cluster_pool
 from processes import TIMEOUT_S, eventually, run
 
 import dsm_native as dsm
@@ -110,7 +111,7 @@ def test_memory_counts_once_while_calls_retain_it():
     assert count_new_bytes([extent]) == SIZE
 
 
-@pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
 def test_lazy_map_reads_a_bounded_number_of_shared_frames_ahead(create):
     finished, leads = dsm.zeros(50), []
 
@@ -132,7 +133,7 @@ libc = ctypes.CDLL(None)  # the state after setuid(): no capabilities, and not d
 assert libc.capset((ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()) == 0
 assert libc.prctl(4, 0, 0, 0, 0) == 0
 socket.setdefaulttimeout(1e-6)
-for create in mp.get_context("fork").Pool, dsm.Pool:
+for create in mp.get_context("fork").Pool, lambda count: dsm.Pool(cluster=dsm.Cluster(count)):
     with create(1) as pool:
         array = dsm.zeros(1 << 17)
         pool.apply(operator.iadd, (array[:1], 1))

@@ -82,13 +82,15 @@ def visit_standby(folder):
 
 def visit_pools(folder):
     data = dsm.share(np.ones((2, 200_000)))
-    for library, options in (mp, {}), (dsm, {"start_method": "spawn"}):
+    cluster = dsm.Cluster(1)
+    for library, options in (mp, {}), (dsm, {"cluster": cluster}):
         out = dsm.zeros(data.shape)
-        with library.Pool(1, **options) as pool:
+        with library.Pool(1, retries=1, **options) as pool:
             pool.starmap(double, zip(data, out, strict=True))
             assert pool.apply(die_once, (folder / library.__name__,)) == "retried"
             assert pool.apply(bytes, (3 << 20,)) == bytes(3 << 20)
         assert (out == 2).all()
+    cluster.close()
 
 
 def visit_queue(_):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 
-import pytest
 from processes import FREE_THREADED, run
 
 import dsm_native as dsm
@@ -13,7 +12,6 @@ from dsm_native._native import address_space
 LIMITED = """
 import resource, sys
 import dsm_native as dsm
-from dsm_native.multiprocessing import Pool
 resource.setrlimit(resource.RLIMIT_AS, (int(sys.argv[1]) << 10,) * 2)
 """
 FOUR_GIB = str(4 << 20)
@@ -24,9 +22,9 @@ def stated_need(stderr: str) -> str:
     return re.search(r"ulimit -v (\d+)", stderr.splitlines()[-1])[1]
 
 
-def test_pool_and_opened_cluster_work_under_four_gib(name, tmp_path):
+def test_owned_and_opened_cluster_work_under_four_gib(name, tmp_path):
     source = """
-with Pool(2) as pool:
+with dsm.Cluster(2) as pool:
     assert pool.map(abs, [-1, -2]) == [1, 2]
 with dsm.open(sys.argv[2], nodes=2, linger=0) as cluster:
     assert len(bytes(1 << 30)) == 1 << 30  # the program keeps a good part of its limit
@@ -43,7 +41,7 @@ with dsm.open(sys.argv[2], nodes=2, linger=0) as cluster:
 
 
 def test_limit_that_is_too_low_is_refused_with_a_need_that_suffices():
-    source = LIMITED + "with Pool(2) as pool:\n    assert pool.map(abs, [-1]) == [1]"
+    source = LIMITED + "with dsm.Cluster(2) as pool:\n    assert pool.map(abs, [-1]) == [1]"
     refused = run(source, str(RESERVE_KIB + (500 << 10)))
     assert "SystemCallError" in refused.stderr.splitlines()[-1]
     assert "fewer nodes or workers" in refused.stderr.splitlines()[-1]
@@ -69,65 +67,22 @@ def test_chosen_segment_size_is_not_reduced():
     assert int(stated_need(found.stderr)) > 8 << 20
 
 
-@pytest.mark.parametrize(
-    ("hard", "expected"),
-    [
-        ("resource.RLIM_INFINITY", "20 MemoryError"),
-        (1 << 30, "20 RLIMIT_DATA" if RESERVE_KIB else "RLIMIT_DATA RLIMIT_DATA"),
-    ],
-)
-def test_limit_set_by_an_initializer_counts_only_own_memory_or_is_explained(hard, expected):
-    source = f"""
-import resource
-from dsm_native.multiprocessing import Pool
-with Pool(1, resource.setrlimit, (resource.RLIMIT_AS, (1 << 30, {hard}))) as pool:
-    for size in (20, 1500):
-        try:
-            print(pool.apply(lambda size: len(bytes(size << 22)) >> 22, (size,)))
-        except MemoryError as error:
-            print("RLIMIT_DATA" if "RLIMIT_DATA" in str(vars(error)) else "MemoryError")
-"""
-    found = run(source)
-    assert found.stdout.split() == expected.split(), found.stderr
-
-
-@pytest.mark.skipif(FREE_THREADED, reason="the heap's reserve of 1 GiB would have to be filled")
-@pytest.mark.parametrize(
-    ("hard", "expected"), [("resource.RLIM_INFINITY", "1 20"), (1 << 30, "1 RLIMIT_DATA")]
-)
-def test_worker_answers_although_its_heap_was_full_when_the_limit_was_set(hard, expected):
-    source = f"""
-import resource
-from dsm_native.multiprocessing import Pool
-
-def limit_and_fill():
-    global blocks
-    blocks, index = [None] * 1_000_000, 0
-    sizes = [1 << 20, 1 << 16, 1 << 12, *range(1024, 1, -8)]
-    resource.setrlimit(resource.RLIMIT_AS, (1 << 30, {hard}))
-    for size in sizes:
-        try:
-            while True:
-                blocks[index] = bytes(size)
-                index += 1
-        except MemoryError:
-            pass
-
-with Pool(1, limit_and_fill) as pool:
-    print(pool.apply(abs, (-1,)))
-    try:
-        print(pool.apply(lambda: len(bytes(20 << 22)) >> 22))
-    except MemoryError as error:
-        print("RLIMIT_DATA" if "RLIMIT_DATA" in str(vars(error)) else "MemoryError")
-"""
-    found = run(source)
-    assert (found.stdout.split(), found.stderr) == (expected.split(), "")
-
-
 def test_larger_cluster_that_lingers_does_not_keep_a_limited_program_from_starting(name):
     with dsm.open(name, segment_bytes="8g", linger=3600) as cluster:
         cluster["kept"] = 1
-    found = run(LIMITED + "Pool(1).terminate()", FOUR_GIB)
+    found = run(LIMITED + "dsm.Cluster(1).close()", FOUR_GIB)
     with dsm.open(name, linger=0) as cluster:
         assert cluster["kept"] == 1
     assert found.returncode == 0, found.stderr
+
+
+def test_memory_error_under_an_address_space_limit_names_the_better_limit():
+    source = """
+import resource, dsm_native as dsm
+def allocate():
+    resource.setrlimit(resource.RLIMIT_AS, (1 << 40, resource.RLIM_INFINITY))
+    return bytes(1 << 41)
+with dsm.Cluster(1) as cluster:
+    print(*cluster.submit(allocate).exception().__notes__)
+"""
+    assert "RLIMIT_DATA" in run(source).stdout

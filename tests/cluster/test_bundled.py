@@ -69,24 +69,6 @@ def test_a_replicated_region_warns_of_stale_reads(run_bundled):
     assert "stay stale" in run_bundled("dsm.open(name).region('a', consistency='causal')").stderr
 
 
-FILTER = """
-import subprocess
-def start():
-    global child
-    child = subprocess.Popen(["sort"], stdin=subprocess.PIPE, bufsize=0)
-def write(number):
-    child.stdin.write(b"line\\n" * 1000)
-pool = dsm.Pool(1, start, start_method="fork")
-pool.map(write, range(100))
-pool.close()
-pool.join()
-"""
-
-
-def test_a_subprocess_of_a_worker_finishes(run_bundled):
-    assert run_bundled(FILTER).stdout.count("line") == 100_000
-
-
 def test_a_task_leaves_the_nodes_of_a_service_running(run_bundled, name):
     with dsm.open(name, nodes=1) as cluster:
         pid = cluster.submit(os.getpid).result()

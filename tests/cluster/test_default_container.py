@@ -97,7 +97,6 @@ def test_the_reaper_is_not_listed_as_a_thread_and_examines_a_foreign_zombie_once
     source = """
 import os, threading, dsm_native as dsm
 from dsm_native.nodes import orphans
-from dsm_native.pools.fork_hazards import find_native_thread
 from processes import eventually
 examined, is_ours = [], orphans._is_ours
 orphans._is_ours = lambda pid: examined.append(pid) or is_ours(pid)
@@ -107,7 +106,6 @@ children = []
 for _ in range(3):
     children.append(os.posix_spawnp("true", ["true"], {}))
     eventually(lambda: children[-1] in examined, "the zombie is examined")
-eventually(lambda: not find_native_thread(), "a pool can fork")
 print(*map(examined.count, children))
 """
     assert run_as_pid_1(source) == "1 1 1\n"

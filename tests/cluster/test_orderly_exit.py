@@ -93,29 +93,6 @@ def test_the_exit_saves_a_write_back_cache(name, writer):
     assert done.stdout == "saved a\n", done.stderr
 
 
-POOL = """
-import sys, time
-import dsm_native as dsm
-def wait(_):
-    barrier.wait(60)
-if __name__ == "__main__":
-    cluster = dsm.open(sys.argv[1], stripes=64)
-    barrier = cluster.barrier("all", 1)
-    with dsm.Pool(1, start_method="fork") as pool:
-        pool.map(wait, [0])
-        pool.close()
-        pool.join()
-    while len(cluster.stats()["participants"]) > 1:
-        time.sleep(0.01)
-    print(barrier.broken, cluster.failures())
-"""
-
-
-def test_a_forked_pool_worker_closes_the_clusters_of_the_program(name):
-    done = run(POOL, name)
-    assert done.stdout == "False []\n", done.stderr
-
-
 def test_nodes_are_replaced_after_their_owner_has_closed_with_an_array(name):
     with dsm.Cluster(nodes=2, name=name, stripes=64, detach=True) as owner:
         array = owner.array("a", 8)

@@ -24,17 +24,6 @@ def test_every_part_works_with_the_calls_of(system):
     assert output.split() == ["data", "tasks", "standby", "pools", "queue", "manager", "frozen"]
 
 
-def test_a_pool_that_cannot_fork_on_an_old_kernel_names_the_missing_call():
-    source = """
-import logging
-logging.basicConfig(stream=sys.stdout, format="%(message)s")
-refuse(*LINUX_4_18)
-with dsm.Pool(1, start_method="fork") as pool:
-    assert pool.map(abs, [-1]) == [1]
-"""
-    assert "the kernel has no pidfd_open" in run_in_small_shm(IMPORTS + source)
-
-
 def test_the_temporary_name_of_a_killed_creator_is_swept():
     source = """
 import resource

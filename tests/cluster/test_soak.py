@@ -31,7 +31,6 @@ from segments import Segment
 
 import dsm_native as dsm
 from dsm_native.cache.contents import ENTRIES, cache_names
-from dsm_native.multiprocessing import Manager
 from dsm_native.prometheus import Counter, Gauge, Histogram, generate_latest
 from dsm_native.regions import key_lock, sessions
 from dsm_native.regions.hidden import cached_region
@@ -87,7 +86,7 @@ class Shop:
         self.mail, self.jobs = cluster.queue("mail"), cluster.queue("jobs", acknowledge=True)
         self.news = cluster.channel("news", history=8)
         self.grid = cluster.array("grid", (64, 1024), "f8")
-        self.managed = Manager(cluster).dict()
+        self.managed = dsm.Manager(cluster).dict()
 
     def use_everything(self, user):
         cluster, value = self.cluster, bytes(random.choice([10, 1000, 20_000]))

@@ -13,6 +13,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
 
+from cluster_pools import cluster_pool
 from runner_calls import run_nested
 
 import dsm_native as dsm
@@ -53,6 +54,9 @@ def open_pool(create, _name, workers, max_tasks_per_child=None, **settings):
         yield lambda function, *args, **kwargs: SimpleNamespace(
             result=pool.apply_async(function, args, kwargs).get
         )
+
+
+open_cluster_pool = partial(open_pool, cluster_pool)
 
 
 @contextlib.contextmanager
@@ -133,8 +137,7 @@ RUNNERS = {
     "detached": Runner(partial(open_executor, detach=True), 2, DETACHED),
     "detached_one_node": Runner(partial(open_executor, detach=True), 1, DETACHED),
     "actor": Runner(open_actor, 1, "references futures shipping subprocesses", attempts=1),
-    "forked_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="fork")), 2, POOL),
-    "spawned_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="spawn")), 2, POOL),
+    "pool": Runner(open_cluster_pool, 2, POOL, attempts=1),
     "joblib": Runner(
         open_joblib, 2, "references timeouts retries shipping subprocesses", package="joblib"
     ),

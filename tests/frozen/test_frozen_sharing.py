@@ -49,7 +49,7 @@ def test_clusters_actors_and_joblib_pass_references(cluster, rows):
     assert cluster.submit(lambda: identify(rows)).result() == place
     assert cluster.map(identify, rows[:500]) == [identify(rows[0])] * 500
     assert cluster.actor(Holder, (rows,)).identify(rows).result() == (place, place)
-    with dsm.Pool(1, remember, (rows,)) as pool:
+    with dsm.Pool(1, remember, (rows,), cluster=cluster) as pool:
         assert pool.apply(identify_remembered) == pool.apply(identify, (rows,)) == place
     joblib = pytest.importorskip("joblib")
     import dsm_native.joblib_backend  # noqa: F401

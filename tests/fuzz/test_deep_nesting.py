@@ -6,7 +6,7 @@ from processes import run
 
 CHILD = """
 import dsm_native as dsm, tempfile
-from dsm_native.multiprocessing import Manager
+from dsm_native import Manager
 
 deep_key, deep_list = (), []
 for _ in range(60_000):

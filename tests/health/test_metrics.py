@@ -114,7 +114,7 @@ def show(cluster):
     print(line.decode(), len(cluster.cache("squares")))
 
 
-with dsm.open(sys.argv[1]) as shop, dsm.Manager(), dsm.Pool(1) as pool:
+with dsm.open(sys.argv[1], nodes=1) as shop, dsm.Manager(), dsm.Pool(cluster=shop) as pool:
     square(1)
     pool.map(order, [1, 2])
     show(shop)
@@ -125,7 +125,7 @@ with dsm.open(f"etcd://127.0.0.1:1/{sys.argv[1]}") as shops:
 
 
 def test_metrics_use_the_cluster_that_the_program_has_opened(name):
-    """Clusters of managers and pools do not count. An etcd application uses its host's."""
+    """The cluster of a manager does not count. An etcd application uses its host's."""
     ran = run(PROGRAM, name)
     assert ran.stdout.splitlines() == [
         'orders_total{country="fr"} 3.0 1',

@@ -8,10 +8,8 @@ import multiprocessing
 import os
 import queue
 import random
-import re
 import signal
-import subprocess
-import sys
+import time
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
@@ -20,8 +18,8 @@ import numpy as np
 import pytest
 from campaigns import choose_seed
 from children import Child
+from cluster_pools import cluster_pool
 from passing_commit import ABSENT, PassingRegion, await_commit
-from processes import ROOT, environment
 
 import dsm_native as dsm
 from dsm_native.managed import dicts, lists, tree
@@ -298,7 +296,7 @@ def test_objects_within_objects_are_the_same_everywhere(manager, shared):
 
 def test_results_outlive_the_pool():
     """The calls finish before the pool does, whether or not their results are read."""
-    with dsm.Pool(2) as pool:
+    with cluster_pool(2) as pool:
         large = pool.apply_async(bytes, (1 << 20,))
         each = pool.imap(bytes, [1 << 18] * 3)
         failed = pool.apply_async(divmod, (1, 0))
@@ -313,8 +311,8 @@ def test_results_outlive_the_pool():
 
 def test_calls_outlive_an_unreferenced_pool(shared):
     """This holds for calls with and without a waiting caller."""
-    assert dsm.Pool(1).map_async(bytes, [1 << 18] * 2).get() == [bytes(1 << 18)] * 2
-    dsm.Pool(1).apply_async(shared.queue("forsaken").put, ("done",))
+    assert dsm.Pool(cluster=shared).map_async(bytes, [1 << 18] * 2).get() == [bytes(1 << 18)] * 2
+    dsm.Pool(cluster=shared).apply_async(shared.queue("forsaken").put, ("done",))
     assert shared.queue("forsaken").get(timeout=60) == "done"
 
 
@@ -359,19 +357,6 @@ def test_arguments_are_taken_as_results_are(manager):
     each = pool.imap(abs, numbers())
     assert [next(each) for _ in range(3)] == [0, 1, 2]
     pool.terminate()
-
-
-def test_a_script_changes_one_import(tmp_path):
-    """The program of the page prints the same with `multiprocessing`."""
-    page = (ROOT / "docs/reference/pool.md").read_text()
-    (program,) = re.findall(r"^```python\n(.*?)^```$", page, re.M | re.S)
-    (expected,) = re.findall(r"^```text\n(.*?)^```$", page, re.M | re.S)
-    changed = program.replace("from dsm_native.multiprocessing ", "from multiprocessing ")
-    assert changed != program
-    (tmp_path / "program.py").write_text(changed)
-    ran = subprocess.run([sys.executable, tmp_path / "program.py"], env=environment(),
-                         capture_output=True, text=True, timeout=100, check=False)  # fmt: skip
-    assert (ran.stdout, ran.stderr) == (expected, "")
 
 
 @pytest.mark.parametrize("method", ["imap", "imap_unordered"])
@@ -504,3 +489,31 @@ def test_a_failed_cleanup_does_not_undo_or_hide_a_committed_change(manager, erro
     blocked[1] = LARGE
     assert blocked.pop(0) == LARGE
     assert some[:] == [LARGE, *range(1, 100)]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"processes": 2}, {"cluster": None}])
+def test_pool_without_a_cluster_names_both_replacements(arguments):
+    with pytest.raises(dsm.UsageError, match=r"mp\.Pool.*cluster=dsm\.Cluster\(\)"):
+        dsm.Pool(**arguments)
+
+
+def test_pool_runs_at_most_its_processes_at_once(shared, label):
+    def is_alone(_):
+        if is_free := lock.acquire(blocking=False):
+            time.sleep(0.01)
+            lock.release()
+        return is_free
+
+    lock = shared.lock(label)
+    with dsm.Pool(1, cluster=shared) as pool:
+        calls = [pool.apply_async(is_alone, [0]) for _ in range(6)]
+        assert all(pool.map(is_alone, range(6), 1))
+        assert all(pool.imap(is_alone, range(6)))
+        assert all(call.get() for call in calls)
+
+
+@pytest.mark.parametrize("arguments", [{}, {"cluster": None}])
+def test_manager_without_a_cluster_is_that_of_mp(arguments):
+    with dsm.Manager(**arguments) as manager:
+        assert type(manager) is dsm.mp.manager.Manager
+        assert manager.list([1])[:] == [1]

@@ -41,11 +41,9 @@ def test_a_missing_symbol_or_module_gives_the_default(monkeypatch):
 
 def test_objects_without_their_private_fields_have_a_fallback():
     bare = object()
-    assert upstream.target_of(bare) is None
     assert not upstream.is_unnamed_lock(bare)
     assert not upstream.is_importing_main(bare)
     assert not upstream.is_being_imported(bare)
-    assert not upstream.is_foreign_thread(bare)
     assert upstream.may_block_on_set(bare)
     assert upstream.actions_of(bare) == []
     assert upstream.fill_value_of(types.SimpleNamespace(fill_value=7)) == 7
@@ -188,31 +186,17 @@ def test_a_frozen_dataclass_is_stored_whole_without_the_symbols_of_dataclasses(t
 
 
 WITHOUT = """
-import importlib.util, os, sys
 from dsm_native._native import upstream
-kept = tuple(sys.argv[1:])
-find = upstream.find
-upstream.find = lambda one, default=None: find(one, default) if one.startswith(kept) else default
+upstream.find = lambda one, default=None: default
 import dsm_native as dsm
-if importlib.util.find_spec("loguru"):
-    import loguru
-def work(x):
-    return x + 1, __name__, os.getppid() == OWNER
-if __name__ == "__main__":
-    OWNER = os.getpid()
-    with dsm.Pool(1) as pool:
-        print(*pool.apply(work, [1]))
+with dsm.Cluster(1) as cluster, dsm.Pool(cluster=cluster) as pool:
+    print(pool.apply(lambda x: x + 1, [1]))
 """
 
 
-@pytest.mark.parametrize(
-    ("kept", "expected"), [([], "2 __mp_main__ True"), (["atexit", "weakref"], "2 __main__ False")]
-)
-def test_a_pool_works_without_the_symbols(tmp_path, kept, expected):
-    done = run(tmp_path, WITHOUT, "script.py", *kept)
-    reasons = [line.partition(".")[0] for line in done.stderr.splitlines()]
-    declined = [] if kept else ["Pool does not fork, because exit handlers cannot be removed"]
-    assert (done.stdout.strip(), reasons) == (expected, declined)
+def test_a_pool_works_without_the_symbols(tmp_path):
+    done = run(tmp_path, WITHOUT)
+    assert (done.stdout, done.stderr) == ("2\n", "")
 
 
 def test_a_shared_tensor_is_refused_if_pytorch_lacks_its_symbols(monkeypatch):

@@ -14,8 +14,8 @@ def scale(number):
     return factor * number
 """
 EVERY_POOL = """
-import functools, multiprocessing, sys
-import dsm_native as dsm, dsm_native.mp as mp
+import multiprocessing, sys
+import dsm_native.mp as mp
 import helper
 
 helper.factor = 2
@@ -30,23 +30,9 @@ if __name__ == "__main__":
     function = run if vars(sys.modules["__main__"]) is globals() else helper.scale
     if sys.argv[1] != "fork" and __spec__ and __spec__.name == "__main__":
         function = helper.scale  # under the cProfile of 3.14, its workers do not run the script
-    own = functools.partial(dsm.Pool, start_method=sys.argv[1])  # it ignores the default method
-    for create in (multiprocessing.Pool, mp.Pool, mp.ProcessPoolExecutor, own):
+    for create in (multiprocessing.Pool, mp.Pool, mp.ProcessPoolExecutor):
         with create(1) as pool:
             print("result", *pool.map(function, [3]))
-"""
-EDITS_ITSELF = """
-import pathlib
-import dsm_native as dsm
-
-def get_version():
-    return "old"
-
-if __name__ == "__main__":
-    with dsm.Pool(1, start_method="spawn") as pool:
-        print("result", pool.apply(get_version))
-    script = pathlib.Path(__file__)
-    script.write_text(script.read_text().replace("old", "new"))
 """
 
 
@@ -66,8 +52,4 @@ def collect_results(folder, source, arguments, runs=1):
 @pytest.mark.parametrize("tool", ["pdb", "cProfile -o profile", "trace --count -C counts"])
 def test_every_pool_gives_the_standard_result_under_a_tool(tool, method, tmp_path):
     standard, *ours = collect_results(tmp_path, EVERY_POOL, f"{tool} job.py {method}")
-    assert ours == [standard] * 3
-
-
-def test_workers_run_the_edited_script_after_pdb_restarts_it(tmp_path):
-    assert collect_results(tmp_path, EDITS_ITSELF, "pdb job.py", runs=2) == ["old", "new"]
+    assert ours == [standard] * 2

@@ -193,7 +193,7 @@ def test_copy_of_a_proxy_refers_to_the_same_object_as_the_standard_one_does(mana
         assert (items[:], table.copy()) == ([1], {1: 2})
 
 
-@pytest.mark.parametrize("create", [mp.Manager, dsm.Manager])
+@pytest.mark.parametrize("create", [mp.Manager, lambda: dsm.Manager(dsm.Cluster(1))])
 def test_frozen_values_compare_as_the_built_in_ones(create):
     key = frozenset([1, "a", frozenset([2])])
     view, values = dsm.freeze(key), [[1, [2]], {"a": [1]}, {1}, key]

@@ -19,9 +19,8 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import Pool
 from multiprocessing.pool import ThreadPool
 
-if __name__ == "__main__":  # the workers start sooner without these
+if __name__ == "__main__":  # the workers start sooner without it
     import joblib
-    import dsm_native.multiprocessing as on_cluster
 """
 PROGRAM = """
 import os, signal, sys
@@ -51,7 +50,6 @@ if __name__ == "__main__":
             assert is_ours(pool) == (order == "recipe first" and create is not ThreadPool)
     for backend in ("threading", "multiprocessing", "loky"):
         assert joblib.Parallel(2, backend)(joblib.delayed(abs)(n) for n in (-1, -2)) == [1, 2]
-    assert not is_ours(on_cluster.Queue())
     try:
         multiprocessing.get_context("unknown")
     except ValueError as error:

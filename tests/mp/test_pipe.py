@@ -432,7 +432,7 @@ def send_twice(end):
     end.send("argument")
 
 near, far = mp.Pipe()
-with dsm.Pool(1, far.send, ["initializer"]) as pool:
+with dsm.Cluster(1) as cluster, dsm.Pool(1, far.send, ["initializer"], cluster=cluster) as pool:
     pool.map(send_twice, [far])
 print(near.recv(), near.recv(), near.recv())
 """

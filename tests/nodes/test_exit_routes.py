@@ -70,12 +70,6 @@ def use_deputy():
     relax_limits()
     use_node(task_timeout=1000)
 
-def use_pool(method, initializer=start, task=int):
-    pool = dsm.Pool(1, initializer, start_method=method)
-    pool.apply(task)
-    pool.close()
-    pool.join()
-
 def worker():
     with open("pids") as file:
         return int(file.read().split()[0])
@@ -120,9 +114,6 @@ ROUTES = {
     "replacement": Route(OWN + "use_node(max_tasks_per_child=1); await_exit(worker())"),
     "restart": Route(OPEN + NODE + "cluster.restart_nodes()"),
     "deputy": Route(OWN + "cluster.submit(use_deputy).result(); cluster.close()"),
-    "forked deputy": Route("use_pool('fork', None, use_deputy)", "module"),
-    "forked pool": Route("use_pool('fork')", "module"),
-    "spawned pool": Route("use_pool('spawn')"),
     "stop_actor": Route(OPEN + ACTOR + "cluster.stop_actor(actor)"),
     "actor's owner closes": Route(OWN_SAVED + ACTOR + "cluster.close()"),
     "actor's last client exits": Route(SAVED + ACTOR),
@@ -185,17 +176,16 @@ def task():
 if __name__ == "__main__":
     relax_limits()
     COUNTS, SENT = None, Report("sent")
-    if sys.argv[1] == "node":
-        with dsm.Cluster(1) as cluster:
+    with dsm.Cluster(1) as cluster:
+        if sys.argv[1] == "executor":
             (executor := cluster.executor()).submit(task).result()
-    else:
-        with dsm.Pool(1, start, (Report("argument"),), start_method=sys.argv[1]) as pool:
-            pool.apply(task)
+        else:
+            (pool := dsm.Pool(1, start, ["argument"], cluster=cluster)).apply(task)
     del Report.__del__
 """
 
 
-@pytest.mark.parametrize("worker", ["node", "fork", "spawn"])
+@pytest.mark.parametrize("worker", ["executor", "pool"])
 def test_worker_finalizes_only_its_own_objects_with_the_globals_that_they_use(tmp_path, worker):
     (tmp_path / "job.py").write_text(OWNERSHIP)
     words = [sys.executable, "job.py", worker]

@@ -43,16 +43,3 @@ dsm.open({name!r}, nodes=1).submit(task).result()
 """)
     assert ended.stdout == b"logged\nshown\n"
     assert ended.stderr.count(b"redirect_stdout") == 1
-
-
-def test_buffered_c_output_of_a_forked_pool_arrives_once():
-    ended = run("""
-def write(text):
-    ctypes.CDLL(None).puts(text)
-write(b"parent")
-pool = dsm.Pool(1, start_method="fork")
-pool.map(write, [b"task"])
-pool.close()
-pool.join()
-""")
-    assert sorted(ended.stdout.split()) == [b"parent", b"task"]

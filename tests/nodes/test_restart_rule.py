@@ -257,10 +257,8 @@ def write():
     BUFFER.write(b"row")
     ARCHIVE = zipfile.ZipFile(sys.argv[1], "w")
     ARCHIVE.writestr("member", "row")
-pool = dsm.Pool(1)
-pool.apply(write)
-pool.close()
-pool.join()
+with dsm.Cluster(1) as cluster:
+    dsm.Pool(cluster=cluster).apply(write)
 print(zipfile.ZipFile(sys.argv[1]).read("member").decode())
 """
 

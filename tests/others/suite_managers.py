@@ -11,6 +11,10 @@ import dsm_native as dsm
 theirs = ours.theirs("_test_multiprocessing")
 
 
+def create_pool(*args, **kwargs):
+    return dsm.Pool(*args, cluster=ours.cluster, **kwargs)
+
+
 class Managed(theirs.ManagerMixin):
     @classmethod
     def setUpClass(cls):
@@ -36,18 +40,18 @@ class ManagedPoolTest(PoolTests, Managed, unittest.TestCase):
 
 
 class PoolTest(PoolTests, theirs.ProcessesMixin, unittest.TestCase):
-    Pool = dsm.Pool
+    Pool = staticmethod(create_pool)
 
 
 class TypesTest(theirs.TestSyncManagerTypes):
-    manager_class = dsm.Manager
+    manager_class = staticmethod(lambda: dsm.Manager(ours.cluster))
 
 
 class PoolErrorsTest(theirs._TestPoolWorkerErrors, theirs.ProcessesMixin, unittest.TestCase):
     """Their pool is looked up in `multiprocessing` itself."""
 
     def setUp(self):
-        self.enterContext(unittest.mock.patch.object(multiprocessing, "Pool", dsm.Pool))
+        self.enterContext(unittest.mock.patch.object(multiprocessing, "Pool", create_pool))
 
 
 class PoolLifetimeTest(theirs._TestPoolWorkerLifetime, PoolErrorsTest):

@@ -63,7 +63,7 @@ PYTHON_ORDER = [
     "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "residents",
     "stores", "cache", "etcd", "prometheus", "dashboard", "cluster", "_worker", "node",
     "resident_main", "_guard_actions", "pools", "managed", "mp", "scale",
-    "joblib_backend", "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits",
+    "joblib_backend", "django", "cachelib", "flask", "dogpile", "limits",
     "channels", "socketio", "torch", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip
 

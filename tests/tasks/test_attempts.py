@@ -122,7 +122,7 @@ def test_timeout_spares_a_subtask_that_an_earlier_task_has_left_running(single, 
     eventually(lambda: pids_of(log, "left", "end") == [pid], "the subtask ends")
 
 
-FORKED = """
+IN_POOL = """
 import time, dsm_native as dsm
 def step(seconds):
     time.sleep(seconds)
@@ -131,13 +131,13 @@ def parent(seconds, limit):
     future = dsm.current().submit(step, seconds, task_timeout=limit, retries=0)
     return type(future.exception() or future.result()).__name__
 TABLE = {"key": 1}
-with dsm.Pool(1, start_method="fork") as pool:
+with dsm.Cluster(1) as cluster, dsm.Pool(cluster=cluster) as pool:
     print(*pool.starmap(parent, [(600, 0.1), (0, 600)]))
 """
 
 
-def test_task_of_a_forked_pool_catches_the_timeout_of_its_subtask():
-    done = run(FORKED)
+def test_task_of_a_pool_catches_the_timeout_of_its_subtask():
+    done = run(IN_POOL)
     assert (done.stdout, done.stderr) == ("TaskTimeoutError int\n", "")
 
 

@@ -277,7 +277,7 @@ rows[250].extra = datetime.datetime(2030, 1, 2, tzinfo=datetime.UTC)
 rows[300].extra, rows[301].extra = "x" * 5000, ("same" * 10,) * 200
 expected = [*map(describe, rows), Late(7), Late(8)]
 rows += [Late(7), Late(8)]
-with dsm.Pool(2) as pool:
+with dsm.Cluster(2) as cluster, dsm.Pool(cluster=cluster) as pool:
     print(pool.map(describe, rows, 20) == list(pool.imap(describe, rows)) == expected)
 """
 

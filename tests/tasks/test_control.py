@@ -231,9 +231,8 @@ def test_measurement_waits_for_blocks_that_a_purge_hides(monkeypatch):
         assert len(blocks) == 28
 
 
-def test_forked_pool_does_not_count_inherited_memory():
-    inherited = mmap.mmap(-1, 500 * MIB, flags=mmap.MAP_PRIVATE)
-    with inherited, dsm.Pool(1, start_method="fork", memory_limit="64M") as pool:
+def test_pool_limits_the_memory_of_each_call(shared):
+    with dsm.Pool(cluster=shared, memory_limit="64M") as pool:
         assert pool.map(lambda size: len(bytes(size * MIB)), [40] * 3) == [40 * MIB] * 3
         with pytest.raises(MemoryError):
             pool.apply(bytes, (100 * MIB,))

@@ -17,7 +17,7 @@ unrelated = threading.Lock()
 TAIL = """
 with dsm.Cluster(nodes=1, stripes=64) as cluster:
     check(lambda *call: cluster.submit(*call).result(), cluster)
-with dsm.Pool(1, start_method="fork") as pool:
+    pool = dsm.Pool(cluster=cluster)
     check(lambda function, *arguments: pool.apply(function, arguments), None)
 """
 

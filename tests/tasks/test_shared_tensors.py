@@ -77,6 +77,6 @@ def test_every_call_copies_a_batch_and_shares_a_shared_tensor():
     import dsm_native.joblib_backend  # noqa: F401
 
     pairs = [create_tensors(torch, strategy) for strategy in ("file_descriptor", "file_system")]
-    with dsm.Cluster(nodes=1) as cluster, dsm.Pool(1) as pool:
+    with dsm.Cluster(nodes=1) as cluster, dsm.Pool(cluster=cluster) as pool:
         for batch, shared in pairs:
             check_every_call(cluster, pool, joblib, batch, shared)

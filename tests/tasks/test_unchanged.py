@@ -86,10 +86,9 @@ def check(call):
             pickles.clear()
             assert call(work, Point(attempt)) == work(Point(attempt)), change
         assert not pickles, change
-with dsm.Pool(1) as pool:
+with dsm.Cluster(1) as cluster, dsm.Pool(cluster=cluster) as pool:
     check(lambda *call: pool.apply(call[0], call[1:]))
     check(lambda *call: pool.map(call[0], call[1:] * 3)[2])
-with dsm.Cluster(1) as cluster:
     check(lambda *call: cluster.submit(*call).result())
     assert {cluster.submit(spoil, Point(0)).result() for _ in range(8)} == {Point.scale + 1}
     methods = [cluster.submit(lambda one: id(type(one).size), Point(0)) for _ in range(80)]
@@ -125,8 +124,6 @@ def check(call):
             reused += not pickles
         assert reused
         TABLE[7][0] += 1
-with dsm.Pool(1) as pool:
-    check(pool.apply)
 with dsm.Cluster(1) as cluster:
     check(lambda function: cluster.submit(function).result())
     for OTHER in [TABLE[7]], [TABLE[7], *range(3000)]:
@@ -211,23 +208,6 @@ with dsm.Cluster(1) as cluster:
 def test_constants_retain_their_identity_within_a_call():
     done = run(SENTINELS)
     assert (done.returncode, done.stderr) == (0, "")
-
-
-COSTLY = """
-import types, dsm_native as dsm
-from dsm_native.shipping import costly_globals
-costly_globals.SPENT_S_MIN = costly_globals.SHARE_MIN = 0
-SMALL, ROWS = [1], [types.SimpleNamespace(number=number) for number in range(2000)]
-def look_up():
-    return ROWS[SMALL[0]].number
-with dsm.Pool(1) as pool:
-    assert [pool.apply(look_up) for _ in range(21)] == [1] * 21
-"""
-
-
-def test_a_global_that_dominates_the_calls_is_named_once():
-    [warning] = run(COSTLY).stderr.splitlines()
-    assert all(part in warning for part in ("look_up()", "'ROWS'", "initargs"))
 
 
 def test_a_map_over_lists_does_not_check_a_repeated_array(shared, monkeypatch):

@@ -7,6 +7,7 @@ from concurrent import futures
 
 import numpy as np
 import pytest
+from cluster_pools import cluster_pool
 from processes import run
 from racing import THREADS, campaign, in_threads, race
 
@@ -95,7 +96,7 @@ def test_the_callbacks_of_a_shared_pool_run_once():
         assert list(pool.imap(abs, range(30))) == [*range(30)]
         assert results.empty()
 
-    with dsm.Pool(2) as pool:
+    with cluster_pool(2) as pool:
         race(step)
 
 

@@ -27,7 +27,6 @@ cdef extern from "<poll.h>" nogil:
 
 cdef extern from "<stdio_ext.h>" nogil:
     size_t count_unflushed "__fpending"(FILE *stream) noexcept
-    void discard_unflushed "__fpurge"(FILE *stream) noexcept
 
 cdef enum:
     PIPE_BYTES = 65536
@@ -43,11 +42,6 @@ cpdef void flush_c_output() noexcept:
     if count_unflushed(stdout):
         with nogil:
             fflush(stdout)
-
-
-def discard_c_output():
-    """Empty the buffer of C's `stdout` without writing it."""
-    discard_unflushed(stdout)
 
 
 cdef void write_last_words() noexcept nogil:

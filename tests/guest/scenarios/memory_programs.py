@@ -83,12 +83,12 @@ def map_results(count, megabytes):
 
 
 def map_results_on_cluster(count, megabytes):
-    with dsm.Pool(2) as pool:
+    with dsm.Cluster(2, 1, stripes=64) as cluster, dsm.Pool(cluster=cluster) as pool:
         print(sum(map(len, pool.imap(create_result, [megabytes] * count))) // MB)
 
 
 def collect_results(count, megabytes):
-    with dsm.Pool(2) as pool:
+    with dsm.Cluster(2, 1, stripes=64) as cluster, dsm.Pool(cluster=cluster) as pool:
         print(sum(map(len, pool.map(create_result, [megabytes] * count))) // MB)
 
 
