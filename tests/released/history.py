@@ -1,4 +1,4 @@
-"""Reads the files of each release from git history."""
+"""Reads the files of a release from git history."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def git(*arguments: str) -> bytes:
     return result.stdout
 
 
-def releases() -> list[str]:
-    """Return the name of each release's fixture directory, oldest first."""
+def find_last_release() -> str:
+    """Return the name of the newest release's fixture directory."""
     names = [path.parent.name for path in HERE.glob("*/paths.txt")]
-    return sorted(names, key=lambda name: int(git("rev-list", "--count", commit_of(name))))
+    return max(names, key=lambda name: int(git("rev-list", "--count", commit_of(name))))
 
 
 def commit_of(release: str) -> str:
@@ -45,3 +45,7 @@ def extract(release: str, folder: Path, *paths: str) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     archive = git("archive", commit_of(release), "--", *paths)
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+
+
+if __name__ == "__main__":  # fails without the history
+    print(f"the last release is {find_last_release()}")

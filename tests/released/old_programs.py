@@ -1,7 +1,8 @@
-"""The examples and doc pages of every release still run and print what that release expected.
+"""The last release's examples and doc pages run, and print what that release expected.
 
-`make test-releases` runs this file, which needs the git history. Programs that differ only in
-comments and docstrings run once, under the name of the oldest release.
+A program that a listed break affects runs with its upgrade step (upgrade_steps.py). One that this
+checkout still has unchanged is left to `test_examples.py` or `test_documents.py`.
+`make test-releases` runs this file, which needs the git history.
 """
 
 from __future__ import annotations
@@ -12,118 +13,79 @@ import re
 import shlex
 import subprocess
 import sys
-import textwrap
 
 import history
 import pytest
 from dask_hosts import LATE_HEARTBEAT
 from etcd_members import ETCD, etcd
-from processes import await_removal, environment
+from processes import ROOT, await_removal, environment
+from upgrade_steps import STEPS
 
+RELEASE = history.find_last_release()
+PROOFS_FILE = "tests/test_examples.py"
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
-EXCLUDED = {
-    "77410fc:docs/scale-out.md": "it starts Dask without binding it to loopback",
-}
-# Output that ee7526e2 already changed, as CHANGELOG.md describes: (former text, current text).
-CHANGED_OUTPUT = {
-    "77410fc:docs/agreement.md": ("'colour': no", "cannot write 'colour': no"),  # error wording
-    "77410fc:docs/watching.md": ('"fr"} 2\n', '"fr"} 2.0\n'),  # counters are doubles
-}
-# These count the nodes that are dead at their end. A killed node is replaced, so the count
-# depends on how soon that happens.
-COUNT_DEAD_NODES = ("7b70fde:examples/bank.py", "7b70fde:examples/heat.py")
-# This one kills a worker, and its release logs the retry.
-LOGGED = {
-    f"{release}:examples/one_copy.py": r"dsm_native\.mp: worker \d+ died .*SIGKILL.*\n"
-    for release in ("9cbdc7d1", "0179574e", "6dc543e7")
-}
-# Some pages exit without waiting for a task. The task ends as it always did, and that is logged.
-UNFINISHED_TASKS = re.compile(r"^cluster .*: \d+ unfinished tasks end with their .*\n", re.M)
-# If a program exits without closing its client, Dask may stop a worker before the scheduler learns
-# that a result was released. It then logs this line, also in programs that do not use this package.
-DASK_EXIT_RACE = re.compile(r"^.* Removing worker .* lose already computed task.*\n", re.M)
-STARTS_SERVERS = re.compile(r"^\s*(from|import) (dask|distributed|ray)\b", re.M)
-LOOPBACK = ('host="127.0.0.1"', 'dashboard_address="127.0.0.1:')
+LOGGED = {"examples/one_copy.py": r"(?s).*SIGKILL.*"}  # it kills a worker
 
 
-def blocks(text, kind):
+def read_upgraded(path):
+    text = history.read(RELEASE, path)
+    for label, old, new in STEPS:
+        if label == path:
+            text = text.replace(old, new)
+    return text
+
+
+def read_current(path):
+    return (ROOT / path).read_text() if (ROOT / path).exists() else ""
+
+
+def find_blocks(text, kind):
     found = re.findall(r"^```(\w+)\n(.*?)^```$", text, re.M | re.S)
     return [content for language, content in found if language == kind]
 
 
-def code_of(source):
-    """Return the syntax tree as text, without comments and docstrings."""
-    tree = ast.parse(source)
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
-            node.value.value = ""
-    return ast.dump(tree)
+def parse_example(read, path):
+    """Return an example's source, and the patterns that its output must have."""
+    return read(path), parse_proofs(read).get(path)
 
 
-def pages():
-    for release in history.releases():
-        for path in history.list_files(release, "README.md", "docs"):
-            if path.endswith(".md"):
-                yield f"{release}:{path}", history.read(release, path)
+def parse_proofs(read):
+    tests = ast.parse(read(PROOFS_FILE))
+    (table,) = (node for node in tests.body if ast.unparse(node).startswith("PROOFS ="))
+    return {f"examples/{stem}.py": it for stem, it in ast.literal_eval(table.value).items()}
 
 
-def find_examples():
-    """Yield each example with the patterns that its release's tests expect in the output."""
-    for release in history.releases():
-        tests = ast.parse(history.read(release, "tests/test_examples.py"))
-        (table,) = (node for node in tests.body if ast.unparse(node).startswith("PROOFS ="))
-        for stem, proofs in ast.literal_eval(table.value).items():
-            path = f"examples/{stem}.py"
-            source = history.read(release, path)
-            if f"{release}:{path}" in COUNT_DEAD_NODES:
-                proofs = [re.sub(r"^(workers killed.*: ).*", r"\1\\d", one) for one in proofs]
-            yield f"{release}:{path}", source, (code_of(source), *proofs), (release, path, proofs)
+def parse_page(read, path):
+    """Return a page's programs and their output. After a main guard, an import starts another."""
+    programs = [""]
+    for block in find_blocks(read(path), "python"):
+        if "\nif __name__" in programs[-1] and re.search("^import dsm_native", block, re.M):
+            programs.append("")
+        programs[-1] += f"{block}\n"
+    return (programs, "".join(find_blocks(read(path), "text"))) if programs[0] else ()
 
 
-def find_programs():
-    """Yield the program of each page with its output."""
-    for label, text in pages():
-        code, output = blocks(text, "python"), "".join(blocks(text, "text"))
-        output = output.replace(*CHANGED_OUTPUT.get(label, ("", "")))
-        programs = {label: ("\n".join(code), re.escape(output))} if code else {}
-        if label == "7b70fde:README.md":  # its first block is examples/first_screen.py
-            _, tour, meeting, attached = code
-            ending = "    print(value, matrix.sum(), squares[-1])\n"
-            tour += textwrap.indent(attached, "    ") + ending
-            programs = {
-                f"{label}:tour": (tour, r"41\.5 1000\.0 9801\n"),
-                f"{label}:meeting": (meeting, r"True Holder\(pid=\d+, .*\)\n{'page': 7} 1\n"),
-            }
-        elif re.search(r"^>>> ", text, re.M):
-            doctest = f"from doctest import *\nrun_docstring_examples({text!r}, {{}})"
-            programs[f"{label}:doctest"] = doctest, ""
-        for name, (source, pattern) in programs.items():
-            yield name, source, (code_of(source), pattern), (source, pattern)
+def parse_commands(read, path):
+    """Return a page's `dsm` commands. Its other commands build or install the release."""
+    lines = re.findall(r"^\$ (dsm .*)$", "".join(find_blocks(read(path), "console")), re.M)
+    return (lines,) if lines else ()
 
 
-def find_commands():
-    """Yield the `dsm` commands of each page. Its other commands build or install the release."""
-    for label, text in pages():
-        lines = re.findall(r"^\$ (dsm .*)$", "".join(blocks(text, "console")), re.M)
-        commands = tuple(tuple(shlex.split(line, comments=True)[1:]) for line in lines)
-        if commands:
-            yield label, "\n".join(lines), commands, (commands,)
+def list_cases(parse, paths):
+    cases = []
+    for path in paths:
+        if found := parse(read_upgraded, path):
+            marks = []
+            if found == parse(read_current, path):
+                marks.append(pytest.mark.skip(reason="this checkout's own tests run it unchanged"))
+            if re.search(r"dsm\.clean\(|'dsm (ls|clean)\b", repr(found)):
+                marks.append(pytest.mark.sweep)
+            cases.append(pytest.param(path, *found, id=path, marks=marks))
+    return cases
 
 
-def parameters(found):
-    """Return one pytest parameter for each distinct program."""
-    distinct = {}
-    for label, source, identity, values in found:
-        # Examples of one name may use the same cluster or port, so one worker runs them in turn.
-        marks = [pytest.mark.xdist_group(label.split(":")[1])]
-        if label in EXCLUDED:
-            marks.append(pytest.mark.skip(reason=f"{label}: {EXCLUDED[label]}"))
-        elif STARTS_SERVERS.search(source) and not all(text in source for text in LOOPBACK):
-            raise RuntimeError(f"{label} may listen on all interfaces; add it to EXCLUDED")
-        if re.search(r"dsm\.clean\(|^dsm (ls|clean)\b", source, re.M):
-            marks.append(pytest.mark.sweep)
-        distinct.setdefault(identity, pytest.param(*values, id=label, marks=marks))
-    return list(distinct.values())
+EXAMPLES = list(parse_proofs(read_upgraded))
+PAGES = [path for path in history.list_files(RELEASE, "README.md", "docs") if path.endswith(".md")]
 
 
 def run_python(folder, *arguments):
@@ -136,37 +98,52 @@ def run_python(folder, *arguments):
     return result
 
 
-@pytest.mark.parametrize(("release", "path", "proofs"), parameters(find_examples()))
-def test_released_example_prints_its_results(release, path, proofs, tmp_path):
+@pytest.mark.parametrize(("path", "source", "proofs"), list_cases(parse_example, EXAMPLES))
+def test_released_example_prints_its_results(path, source, proofs, tmp_path):
     if path.endswith("two_hosts.py") and ETCD is None:
         pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
-    history.extract(release, tmp_path, "examples")
+    if "import torch" in source:
+        pytest.importorskip("torch")
+    history.extract(RELEASE, tmp_path, "examples")
+    for other in {label for label, _, _ in STEPS if label.startswith("examples/")}:
+        (tmp_path / other).write_text(read_upgraded(other))
     result = run_python(tmp_path, tmp_path / path)
-    assert re.fullmatch(LOGGED.get(f"{release}:{path}", ""), result.stderr), result.stderr
+    assert re.fullmatch(LOGGED.get(path, ""), result.stderr), result.stderr
     for proof in proofs:
         assert any(re.fullmatch(proof, line) for line in result.stdout.splitlines()), result.stdout
 
 
-@pytest.mark.parametrize(("source", "pattern"), parameters(find_programs()))
-def test_released_page_prints_what_it_says(source, pattern, name, tmp_path):
-    source = source.replace(", linger=60", "")  # or the cluster would outlive the test
-    with etcd(1) if ETCD_ADDRESS in source else contextlib.nullcontext() as members:
-        if members is not None:
-            source = source.replace(ETCD_ADDRESS, members.address).replace("/shop", f"/{name}")
-        (tmp_path / "program.py").write_text(source.replace('"shop"', f'"{name}"'))
-        result = run_python(tmp_path, "program.py")
-    assert DASK_EXIT_RACE.sub("", UNFINISHED_TASKS.sub("", result.stderr)) == ""
-    assert re.fullmatch(pattern, result.stdout), result.stdout
+@pytest.mark.parametrize(("path", "programs", "output"), list_cases(parse_page, PAGES))
+def test_released_page_prints_what_it_says(path, programs, output, name, tmp_path):
+    printed = ""
+    for program in programs:
+        source = program.replace(", linger=60", "")  # or the cluster would outlive the test
+        with etcd(1) if ETCD_ADDRESS in source else contextlib.nullcontext() as members:
+            if members is not None:
+                source = source.replace(ETCD_ADDRESS, members.address).replace("/shop", f"/{name}")
+            (tmp_path / "program.py").write_text(source.replace('"shop"', f'"{name}"'))
+            result = run_python(tmp_path, "program.py")
+        assert result.stderr == "", path
+        printed += result.stdout
+    assert printed == output
     await_removal(name)
 
 
-@pytest.mark.parametrize("commands", parameters(find_commands()))
-def test_commands_of_a_released_page_succeed(commands, name, tmp_path):
-    for words in commands:
-        arguments = [name if word == "shop" else word for word in words]
-        run_python(tmp_path, "-m", "dsm_native", *arguments)
+@pytest.mark.parametrize(("path", "commands"), list_cases(parse_commands, PAGES))
+def test_commands_of_a_released_page_succeed(path, commands, name, tmp_path):
+    for command in commands:
+        words = [name if word == "shop" else word for word in shlex.split(command, comments=True)]
+        run_python(tmp_path, "-m", "dsm_native", *words[1:])
 
 
-def test_every_exclusion_names_a_released_file():
-    for label in (*EXCLUDED, *CHANGED_OUTPUT, *LOGGED):
-        assert history.read(*label.split(":"))
+def test_every_upgrade_step_changes_a_released_program():
+    texts = {}
+    for path, old, new in STEPS:
+        text = texts.setdefault(path, history.read(RELEASE, path))
+        texts[path] = text.replace(old, new)
+        if path in PAGES:
+            kinds = "python", "text", "console"
+            assert any(find_blocks(text, it) != find_blocks(texts[path], it) for it in kinds), old
+        else:
+            assert path == PROOFS_FILE or path.startswith("examples/"), path
+            assert texts[path] != text, old

@@ -2,7 +2,7 @@
 
     paths.py > FILE     writes one `module:name` per line
 
-Programs import from these paths and pickles contain them, so each must resolve forever.
+Stored pickles contain these paths, so `_native/values/stored_names.py` must find each forever.
 """
 
 from __future__ import annotations
@@ -10,14 +10,22 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import dsm_native as dsm
 
 PACKAGE = Path(dsm.__file__).parent
-# Their pickles are only sent between the processes of one running cluster.
-TRANSIENT = {"parcels", "payloads"}
+# The pickles of these modules and names are only sent between running processes.
+TRANSIENT = re.compile(
+    r"dsm_native\.(mp|scale|torch|managed\.owned|shipping\.(frames|unchanged)|tasks\.broadcasts)\b"
+    r"|.*:(_start_preparation|_decode_call|_insert_inputs)$"
+)
+
+
+def is_stored(path: str) -> bool:
+    return not TRANSIENT.match(path)
 
 
 def path_of(thing: object) -> str:
@@ -32,15 +40,14 @@ def reconstructors() -> Iterator[object]:
     """Yield each callable of the package that a `__reduce__` method returns."""
     for file in sorted(PACKAGE.rglob("*.py")):
         source = file.read_text()
-        if file.stem in TRANSIENT or "def __reduce" not in source:
-            continue
-        if file.parent.name == "torch":  # which may be absent, so test_loader.py checks that path
-            continue
         parts = file.relative_to(PACKAGE.parent).with_suffix("").parts
-        namespace = dict(vars(importlib.import_module(".".join(parts).removesuffix(".__init__"))))
+        module = ".".join(parts).removesuffix(".__init__")
+        if not is_stored(module) or "def __reduce" not in source:
+            continue
+        namespace = dict(vars(importlib.import_module(module)))
         for function in ast.walk(ast.parse(source)):
             name = function.name if isinstance(function, ast.FunctionDef) else ""
-            if name in ("__reduce__", "__reduce_ex__", "region_again"):
+            if name in ("__reduce__", "__reduce_ex__", "_reduce_region"):
                 for node in ast.walk(function):
                     if isinstance(node, ast.ImportFrom):
                         exec(ast.unparse(node), namespace)
@@ -48,9 +55,8 @@ def reconstructors() -> Iterator[object]:
                         callee = ast.unparse(node.value.elts[0])
                         if "self" not in callee:
                             yield eval(callee, namespace)
-    if (PACKAGE / "managed").exists():  # a proxy's pickle names its class as an argument
-        importlib.import_module(dsm.Manager.__init__.__module__)
-        yield from importlib.import_module("dsm_native.managed.proxy").Proxy.__subclasses__()
+    importlib.import_module("dsm_native.managed.manager")  # a proxy's pickle names its class
+    yield from importlib.import_module("dsm_native.managed.proxy").Proxy.__subclasses__()
 
 
 def own_paths(things: Iterable[object]) -> set[str]:

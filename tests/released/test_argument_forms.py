@@ -1,11 +1,14 @@
-"""Forms of arguments and ways of calling that released programs use."""
+"""Forms of arguments and ways of calling that programs use, beside the usual ones."""
 
 from __future__ import annotations
 
 import sqlite3
 import subprocess
 import sys
+import typing
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -69,11 +72,10 @@ def seconds_left(cache, key):
     return cache._current(key)[2][1] - cache._now()
 
 
-@pytest.mark.parametrize("backend", ["dsm_native.cachelib.Cache", "dsm_native.flask.Cache"])
-def test_cachelib_and_flask_take_timeouts_as_strings(cluster, backend):
+def test_flask_takes_timeouts_as_strings(cluster):
     flask, caching = pytest.importorskip("flask"), pytest.importorskip("flask_caching")
     config = {
-        "CACHE_TYPE": backend,
+        "CACHE_TYPE": "dsm_native.flask.Cache",
         "CACHE_DEFAULT_TIMEOUT": "3000",
         "CACHE_OPTIONS": {"cluster": cluster.name},
     }
@@ -121,3 +123,32 @@ def test_pytest_starts_without_a_warning_after_the_package_is_imported(tmp_path)
         capture_output=True, text=True,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_a_lock_reports_whether_this_thread_owns_it(shared):
+    lock = shared.lock("owned")
+    with lock, ThreadPoolExecutor(1) as other_thread:
+        assert (lock.owned(), other_thread.submit(lock.owned).result()) == (True, False)
+    assert not lock.owned()
+
+
+def test_the_class_region_declares_its_methods(shared):
+    double = mock.create_autospec(dsm.Region, instance=True)
+    double.put("key", 1, if_version=0)
+    assert double.name
+    with pytest.raises(TypeError):
+        double.put("key")
+    assert typing.get_args(dsm.Region[str, int]) == (str, int)
+    assert type(shared.default).get is not dsm.Region.get  # the native method still comes first
+
+
+def test_a_dropped_delivery_is_requeued_with_a_warning(shared):
+    queue = shared.queue("dropped", acknowledge=True)
+    queue.put("job")
+    with pytest.warns(ResourceWarning, match="queue 'dropped' was dropped without ack"):
+        queue.take()
+    delivery = queue.take(block=False)
+    assert (delivery.item, delivery.delivery_count) == ("job", 2)
+    delivery.nack()
+    with queue.take(block=False) as item:
+        assert item == "job"

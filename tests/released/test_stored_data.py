@@ -51,7 +51,6 @@ def assert_complete(open_mapping) -> None:
 
 
 def test_checkpoints_restore_completely(tmp_path):
-    """This runs in a new process, where no import has prepared the former paths."""
     pytest.importorskip("pandas")
     copies = [shutil.copytree(p, tmp_path / p.parent.name) for p in HERE.glob("*/checkpoint")]
     command = [sys.executable, HERE / "stored.py", "check", *copies]

@@ -1,6 +1,6 @@
 """The steps in docs/upgrading.md, run as written, carry a cluster's data over.
 
-By default, this checkout stands in for the old release. Long runs also build every release.
+By default, this checkout stands in for the old release. Long runs also build the last release.
 """
 
 from __future__ import annotations
@@ -44,16 +44,18 @@ def read_steps(name):
     return re.split(r"^\d\. ", re.sub(r"\bshop\b(?!-)", name, section), flags=re.M)[1:]
 
 
-@pytest.fixture(scope="module", params=["checkout", *(history.releases() if LONG else ())])
+@pytest.fixture(
+    scope="module", params=["checkout", *([history.find_last_release()] if LONG else ())]
+)
 def old_release(request, tmp_path_factory):
-    """Return the name of a release, and the directory from which Python imports it."""
+    """Return the directory from which Python imports the release."""
     if request.param == "checkout":
-        return request.param, ROOT
+        return ROOT
     folder = tmp_path_factory.mktemp("release")
     history.extract(request.param, folder)
     build = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
     subprocess.run(build, cwd=folder, env={"DSM_CFLAGS": "-O0", **os.environ}, check=True)
-    return request.param, folder
+    return folder
 
 
 def install(path, package, *words):
@@ -71,10 +73,7 @@ def send(process, text):
 @pytest.mark.long
 @pytest.mark.parametrize("kind", CLUSTERS)
 def test_documented_upgrade_keeps_the_last_write(old_release, kind, name, tmp_path):
-    release, package = old_release
-    if (release, kind) == ("7b70fde", "opened"):
-        pytest.skip("that release has no dsm.open")
-    install(tmp_path / "old-venv/bin/python", package)
+    install(tmp_path / "old-venv/bin/python", old_release)
     install(tmp_path / "new-venv/bin/dsm", ROOT, "-m", "dsm_native")
     place = {"cwd": tmp_path, "env": environment(), "text": True}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, **place}

@@ -1,7 +1,7 @@
 """The commands of docs/backups.md, run as written, restore and upgrade a gunicorn service.
 
-By default, the upgrade leaves the package as it is. A long run installs release 0.5.0 with pip, and
-replaces that environment. It also upgrades one in place, as earlier guides taught.
+By default, the upgrade leaves the package as it is. A long run installs the last release with pip,
+and replaces that environment.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from campaigns import LONG
 from processes import ROOT, TIMEOUT_S, environment, eventually, free_port
+from released import history
 from units import unit_fixture  # noqa: F401
 
-RELEASE = "9cbdc7d1"
 WORK = """
 import os, time
 
@@ -35,7 +35,7 @@ import os, dsm_native as dsm, work
 
 cluster = dsm.open(os.environ["CLUSTER"], nodes=1, linger=600, data_dir=os.environ["DATA"])
 jobs = cluster.executor(detach=True)
-is_new = os.path.exists(dsm.__path__[0] + "/cluster/leftovers.py")
+is_new = "venv-2" in os.path.realpath(dsm.__file__)
 os.write(1, f"booted {is_new}\\n".encode())  # one write, because both workers share the log
 
 def app(environ, start_response):
@@ -130,7 +130,8 @@ def install_release(folder, venv):
     shared = {Path(__import__(one).__file__).parents[1] for one in ("gunicorn", "numpy")}
     (packages / "shared.pth").write_text("".join(f"{one}\n" for one in shared))
     variables = {"DSM_CFLAGS": "-O0", **os.environ, "PYTHONPATH": "", "PYTHONWARNINGS": ""}
-    for commit, wheels in (RELEASE, "released"), ("HEAD", "wheels"):
+    release = history.commit_of(history.find_last_release())
+    for commit, wheels in (release, "released"), ("HEAD", "wheels"):
         source = folder / commit
         source.mkdir()
         archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
@@ -148,8 +149,7 @@ def install_release(folder, venv):
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("in_place", [False, True] if LONG else [False])
-def test_guide_upgrades_a_running_service(unit, name, tmp_path, in_place):
+def test_guide_upgrades_a_running_service(unit, name, tmp_path):
     (venv := tmp_path / "srv" / name / ".venv").parent.mkdir(parents=True)
     venv.symlink_to("venv-1")
     if LONG:
@@ -165,15 +165,10 @@ def test_guide_upgrades_a_running_service(unit, name, tmp_path, in_place):
     assert [host.order(), host.order()] == [2, 6]
     host.get("/bill")  # this task can finish only in the new deployment
     host.variables["DEPLOYMENT"] = "new"
-    if in_place:
-        upgrade = [venv / "bin/pip", "install", "--upgrade", *tmp_path.glob("srv/wheels/*")]
-        subprocess.run(upgrade, check=True, env=environment(PYTHONPATH="", PYTHONWARNINGS=""))
-        host.restart()
-    else:
-        host.follow("Upgrade")
-        assert venv.resolve().name == "venv-2"
+    host.follow("Upgrade")
+    assert venv.resolve().name == "venv-2"
     assert host.get("/total") == 7
     assert host.order() == 12
     host.stop()
-    assert re.findall(r"booted (\w+)", unit.log) == [str(not LONG)] * 2 + ["True"] * 2
+    assert re.findall(r"booted (\w+)", unit.log) == ["False"] * 2 + [str(LONG)] * 2
     assert "Traceback" not in unit.log

@@ -1,4 +1,4 @@
-"""`Cluster(recover_from=)` and `SavedCheckpoint.recover` behave as in release 7b70fde."""
+"""`Cluster(recover_from=)` and `SavedCheckpoint.recover` refill lost objects."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Public objects show only documented names, so that an editor completes only the API.
 
-A name counts as documented if docs/api or the class's `Attributes` section lists it, an earlier
-release promised it, or a base class from the standard library defines it. Give every other
-attribute a leading underscore.
+A name counts as documented if docs/api or the class's `Attributes` section lists it, or a base
+class from the standard library defines it. Give every other attribute a leading underscore.
 """
 
 from __future__ import annotations
@@ -16,11 +15,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import dsm_native as dsm
-from dsm_native._base.aliases import CLASSES
 
 HERE = Path(__file__).parent
 API = HERE.parents[1] / "docs" / "api"
 EVERY_MEMBER = "*"
+# The reference describes these in prose, or by the standard class that they come from.
+COMMON = {"name", "allow_pickle", "consistency", "replication_factor"}
+DESCRIBED = {
+    "Transaction": "add delete get pop put setdefault update",
+    "Pool": "apply apply_async imap imap_unordered map map_async starmap starmap_async",
+}
 
 
 def documented_members() -> dict[str, set[str]]:
@@ -31,15 +35,15 @@ def documented_members() -> dict[str, set[str]]:
         members[owner].add(name)
     for owner, names in re.findall(r"autoclass:: \S*\.(\w+).*\n +:members:(.*(?:\n +\w.*)*)", text):
         members[owner].update(re.findall(r"\w+", names) or [EVERY_MEMBER])
-    for file in HERE.glob("*/surface.txt"):
-        for owner, name in re.findall(r"^name \S+:(\S+)\.(\w+)$", file.read_text(), re.MULTILINE):
-            members[CLASSES.get(owner, owner)].add(name)
     return members
 
 
 def undocumented(value: object, label: str, members: dict[str, set[str]]) -> list[str]:
     """Return the names that `dir(value)` shows although they are not part of the API."""
-    allowed = set(members[label])
+    allowed = COMMON | members[label]
+    for kind, names in DESCRIBED.items():
+        if kind in type(value).__name__:
+            allowed.update(names.split())
     for base in type(value).__mro__:
         allowed |= members[base.__name__]
         allowed.update(re.findall(r"^ +(\w+): ", base.__doc__ or "", re.MULTILINE))
@@ -52,7 +56,7 @@ def undocumented(value: object, label: str, members: dict[str, set[str]]) -> lis
 
 
 def public_objects(stack: contextlib.ExitStack) -> Iterator[tuple[str, object]]:
-    """Yield one object of each public type, with the name that the released lists give it."""
+    """Yield one object of each public type, with the name under which the reference lists it."""
     cluster = stack.enter_context(dsm.Cluster(nodes=1))
     yield "Cluster", cluster
     for name in ("faults", "links", "clock", "rebalancing", "ring"):

@@ -1,0 +1,127 @@
+"""Every class and function that a release's pickles name is found, wherever they are stored."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import pickle
+from pathlib import Path
+
+import paths
+import pytest
+import saved_objects
+from processes import run
+
+import dsm_native as dsm
+from dsm_native._native.values import stored_names
+from dsm_native.health.links import Link
+
+HERE = Path(__file__).parent
+# `pickled.txt` lists the paths that `paths.py` cannot find, or that no release has recorded yet.
+FILES = [*HERE.glob("*/paths.txt"), HERE / "pickled.txt"]
+RECORDED = {line for file in FILES for line in file.read_text().splitlines() if line[0] != "#"}
+PERMANENT = sorted(filter(paths.is_stored, RECORDED))
+
+# Stores a stand-in under each path that no longer exists, as the releases that had it did.
+WRITER = """
+import importlib, sys, types, dsm_native as dsm
+
+def find_or_imitate(path):
+    name, attribute = path.split(":")
+    try:
+        module = importlib.import_module(name)
+    except ModuleNotFoundError:
+        module = sys.modules[name] = types.ModuleType(name)
+    if not hasattr(module, attribute):
+        setattr(module, attribute, type(attribute, (), {"__module__": name}))
+    return getattr(module, attribute)
+
+name, folder, *paths = sys.argv[1:]
+with dsm.attach(name) as cluster:
+    things = [find_or_imitate(path) for path in paths]
+    failure = object.__new__(find_or_imitate("dsm_native.failures:Failure"))
+    vars(failure).update(pid=3, found="kernel")
+    value = [*things, failure]
+    cluster["first"] = cluster["second"] = value  # only a class's first instance is pickled
+    cluster["frozen"] = dsm.freeze(value)
+    cluster.cache("cache")["key"] = value
+    cluster.queue("queue").put(value)
+    cluster["task"] = cluster.executor(detach=True).submit(list, value)
+    dsm.stores.SQLite(f"{folder}/store.sqlite")["key"] = value
+    dsm.save_frozen(f"{folder}/value.frozen", value)
+"""
+
+
+def load_path(path):
+    module, name = path.split(":")
+    return stored_names.loads(f"c{module}\n{name}\n.".encode())
+
+
+def test_every_permanent_path_leads_to_its_object():
+    for path in PERMANENT:
+        found, name = load_path(path), path.partition(":")[2]
+        name = stored_names.RENAMED_CLASSES.get(name, name)
+        assert callable(found), path
+        if name in dsm.__all__ and "prometheus" not in path:  # which has another `Counter`
+            assert found is getattr(dsm, name), path
+
+
+def test_every_kind_of_storage_finds_former_paths(cluster, tmp_path):
+    written = run(WRITER, cluster.name, str(tmp_path), *PERMANENT)
+    assert written.returncode == 0, written.stderr
+    readers = {
+        "region": lambda: cluster["first"],
+        "region, natively encoded": lambda: cluster["second"],
+        "frozen value": lambda: cluster["frozen"],
+        "cache": lambda: cluster.cache("cache")["key"],
+        "queue": cluster.queue("queue").get_nowait,
+        "task": lambda: cluster["task"].result(60),
+        "SQLite": lambda: dsm.stores.SQLite(tmp_path / "store.sqlite")["key"],
+        "frozen file": lambda: dsm.open_frozen(tmp_path / "value.frozen", allow_pickle=True),
+    }
+    for kind, read in readers.items():
+        *things, failure = read()
+        assert things == [*map(load_path, PERMANENT)], kind
+        assert (type(failure), failure.pid, failure.detected_by) == (dsm.Failure, 3, "kernel"), kind
+
+
+@pytest.mark.parametrize(
+    ("kind", "former", "current"),
+    [
+        (dsm.Failure, "found", "detected_by"),
+        (Link, "width", "bandwidth"),
+        (dsm.ReplicaBehindError, "seat", "replica"),
+    ],
+)
+def test_former_field_is_read_under_its_current_name(kind, former, current, shared):
+    fields = saved_objects.FIELDS[kind]
+    old = kind(**fields)
+    vars(old)[former] = vars(old).pop(current)
+    for key in range(2):  # only a class's first instance is pickled
+        shared[key] = old
+        assert vars(shared[key]) == vars(kind(**fields))
+
+
+def test_pickles_name_only_permanent_reconstructors():
+    """On failure, add the path to pickled.txt. If it has moved, also map its former path."""
+    things = [thing for thing in paths.reconstructors() if paths.own_paths([thing])]
+    assert len(things) > 20
+    found = {path for path in paths.own_paths(things) if not path.startswith("dsm_native:")}
+    assert set(filter(paths.is_stored, found)) - RECORDED == set()
+    assert all(pickle.loads(pickle.dumps(thing)) is thing for thing in things)
+
+
+def test_records_and_errors_are_found_in_the_package_root():
+    """Their modules may therefore move."""
+    for kind in filter(inspect.isclass, paths.public_objects()):
+        if dataclasses.is_dataclass(kind) or issubclass(kind, tuple | BaseException):
+            assert load_path(f"dsm_native.moved:{kind.__name__}") is kind
+
+
+@pytest.mark.parametrize(
+    ("path", "error"),
+    [("dsm_native.objects.nothing:Nothing", ImportError), ("dsm_native:Nothing", AttributeError)],
+)
+def test_unknown_path_is_an_error(path, error):
+    with pytest.raises(error, match="Nothing|objects"):
+        load_path(path)
