@@ -14,18 +14,16 @@ SWEEP = $(BIN)/python -m pytest -q -rsfE -m sweep $(or $(1),$$(grep -rl --includ
 CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag + sys.abiflags)')/libdsm_core.a
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
-.PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
-	test-campaigns test-guest test-glibc test-pythons arm others bench microbench wheel test-wheel \
+.PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-lowest test-newest test-all test-long \
+	test-guest test-glibc test-pythons arm others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-programs brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release release-fixtures clean
 
-# Prints the lines of the form "## Group: target: description".
-## Everyday: help: List these targets
+# Prints the lines that start with "## ".
+## help: List the main targets
 help:
-	@for group in Everyday "Python tests" "C core" "Long tests" Benchmarks Packages; do \
-	  printf '\n%s\n' "$$group"; \
-	  sed -n "s/^## $$group: //p" Makefile | awk -F ': ' '{ printf "make %-19s %s\n", $$1, $$2 }'; \
-	done
+	@sed -n 's/^## //p' Makefile | awk -F ': ' '{ printf "make %-10s %s\n", $$1, $$2 }'
+	@echo "docs/development.md describes the other targets."
 
 $(BIN)/python:
 	@$(PYTHON) scripts/machine.py check
@@ -45,7 +43,7 @@ $(VENV)/built: $(VENV)/installed $(SOURCES)
 	@touch $@
 
 # Under PYTHONDONTWRITEBYTECODE, each node would otherwise compile the modules that it imports.
-## Everyday: build: Compile the package in place
+## build: Compile the package in place
 build: $(VENV)/built
 	@$(BIN)/python -m compileall -q dsm_native tests
 
@@ -53,7 +51,7 @@ $(VENV)/test: $(VENV)/installed
 	$(BIN)/python -m pip install -q --group test
 	@touch $@
 
-## Everyday: demo: Run one job with the standard pool and with ours, and kill one of our workers
+## demo: Run one job with the standard pool and with ours, and kill one of our workers
 demo: build
 	$(BIN)/python examples/one_copy.py
 
@@ -64,13 +62,13 @@ CORE_TESTS := tests/style tests/released tests/test_examples.py tests/arrays/tes
 	tests/frozen/test_frozen_containers.py tests/mp/test_pool_streams.py tests/mp/test_queues.py \
 	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
 	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
-## Everyday: test: Run the most important tests of every part, within a few minutes
+## test: Run the most important tests of every part, within a few minutes
 test: build $(VENV)/test
 	$(if $(filter-out 1/%,$(DSM_SHARD)),,$(KILL) put)
 	$(PYTEST) $(CORE_TESTS)
 
 # pytest exits with 5 if it selects no test, which one of the two runs may do.
-## Everyday: check: Run lint, types and every Python test file, without root; ARGS goes to pytest
+## check: Run lint, types and every Python test file, without root; ARGS goes to pytest
 check: build lint types
 	export DSM_SAMPLED=1; \
 	  $(PYTEST) --deselect tests/style/test_stubs.py $(ARGS); parallel=$$?; \
@@ -78,62 +76,54 @@ check: build lint types
 
 # The report follows even if tests fail, because measuring changes timing and imports.
 COVERAGE = DSM_CHECKOUT="$(CURDIR)" $(BIN)/python -m coverage $(1) --rcfile=tests/coverage.ini
-## Python tests: coverage: Report the lines that tests and their workers run; ARGS goes to pytest
+# Report the lines that tests and their workers run; ARGS goes to pytest.
 coverage: build $(VENV)/test
 	rm -rf build/coverage && mkdir -p build/coverage
 	DSM_SAMPLED=1 $(call COVERAGE,run) -m pytest -q -n $(WORKERS) --dist worksteal -m "not sweep" $(ARGS); \
 	  status=$$?; $(call COVERAGE,combine) -q && $(call COVERAGE,report) && exit $$status
 
-## Python tests: test-container: Run demo and test with the limits of a small container (needs root)
+# Run demo and test with the limits of a small container (needs root).
 test-container: build $(VENV)/test
 	.ci/container make demo test
 
 RACING := barriers cache executor key_lock levels open pool_streams queue queues tasks transactions
-## Python tests: test-unconfined: Run the tests of test that a container skips, or whose processes race
+# Run the tests of test that a container skips, or whose processes race.
 test-unconfined: build $(VENV)/test
 	DSM_MUST_FIT=1 $(PYTEST) -k "needs $(RACING:%=or test_%.py)" $(CORE_TESTS)
 
-## Python tests: test-rest: Run all other Python tests
+# Run all other Python tests.
 test-rest: build $(VENV)/test
 	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS)); status=$$?; $(SWEEP) && exit $$status
 
-## Python tests: test-releases: Run the examples and doc pages of every release against this checkout
+# Run the examples and doc pages of the last release against this checkout.
 test-releases: build $(VENV)/test
-	$(PYTEST) --dist loadgroup tests/released/old_programs.py
-	$(BIN)/python -m pytest -q -m sweep tests/released/old_programs.py
+	$(PYTEST) tests/released/old_programs.py
+	$(call SWEEP,tests/released/old_programs.py) || [ $$? = 5 ]
 
-## Python tests: test-old: Run the latest release's tests of the public API against this checkout
-test-old: build $(VENV)/test
-	$(BIN)/python tests/released/old_tests.py
-
-## Packages: test-lowest: Build and test with the lowest declared version of each dependency and extra
+# Build and test with the lowest declared version of each dependency and extra.
 test-lowest:
 	.ci/packages build-lowest
 	.ci/packages test-lowest
 
-## Packages: test-newest: Run test and test-rest on Python 3.15 and on free-threaded 3.14
+# Run test and test-rest on Python 3.15 and on free-threaded 3.14.
 test-newest:
 	.ci/packages suite 3.15; status=$$?; .ci/packages suite 3.14t && exit $$status
 
-## Python tests: test-all: Run test, test-rest, test-releases, ctest and kill
+# Run test, test-rest, test-releases, ctest and kill.
 test-all: test test-rest test-releases ctest kill
 
 CAMPAIGN = $(BIN)/python scripts/campaign.py
-## Long tests: test-long: Run the long tests, failed and oldest parts first, for hours or for MINUTES
+## test-long: Run the long tests, failed and oldest parts first, for hours or for MINUTES
 test-long: build $(VENV)/bench
 	$(CAMPAIGN) $(LONG_PARTS) $(if $(AGAIN),--again) $(if $(MINUTES),--minutes $(MINUTES))
 
-## Long tests: test-campaigns: Run the Python tests that are marked long at full length
-test-campaigns: build $(VENV)/bench
-	$(CAMPAIGN) campaigns $(if $(AGAIN),--again)
-
-## Long tests: test-guest: Run services under real systemd, Docker, Slurm and NFS in qemu (needs root)
+# Run services under real systemd, Docker, Slurm and NFS in qemu (needs root).
 test-guest: build
 	GUEST_PYTHON="$(if $(filter /%,$(BIN)),,$(CURDIR)/)$(BIN)/python" $(MAKE) -k -C tests/guest
 
 # The omitted tests examine the sources, check the wake-up through a pidfd, or time `memcpy`. On some
 # AMD CPUs, that of glibc 2.28 is ten times slower for one in 256 alignments.
-## Long tests: test-glibc: Run the core tests on glibc 2.28 with the calls of Linux 4.18 (needs micromamba)
+# Run the core tests on glibc 2.28 with the calls of Linux 4.18 (needs micromamba).
 test-glibc:
 	$(PYTHON) tests/old_system/run.py -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep" \
 	  --deselect tests/regions/test_region.py::test_a_large_put_costs_the_same_wherever_its_source_begins \
@@ -144,23 +134,23 @@ test-glibc:
 	  tests/nodes/test_restart_rule.py::test_deputy_that_has_just_replied_completes_its_files
 
 SUPPORTED := 3.11 3.12 3.13 3.14 3.14t 3.15
-## Packages: test-pythons: Build and test a wheel for every supported Python
+# Build and test a wheel for every supported Python.
 test-pythons:
 	$(MAKE) wheel PYTHONS="$(SUPPORTED)"
 	$(MAKE) -k -j2 -O test-wheel PYTHONS="$(SUPPORTED)"
 
 PYTHONS ?= 3.11
-## Packages: wheel: Build a wheel from the source distribution for each of PYTHONS
+# Build a wheel from the source distribution for each of PYTHONS.
 wheel:
 	.ci/packages build $(PYTHONS)
 
-## Packages: test-wheel: Test those wheels installed
+# Test those wheels installed.
 test-wheel: $(addprefix test-wheel-,$(PYTHONS))
 test-wheel-%:
 	.ci/packages test $*
 
 # CI installs first, so that no install runs beside a test.
-## Python tests: tools: Install everything that the checks of CI need
+# Install everything that the checks of CI need.
 tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench $(VENV)/torch $(VENV)/integration build/others
 
 # The tests of real servers are skipped unless these work. uWSGI is compiled from its source.
@@ -185,7 +175,7 @@ build/others: | $(VENV)/built
 	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
 
 # Each suite stays in one worker, so that Ray starts only once.
-## Python tests: others: Run the test suites of other projects against our classes, and our tests on Ray
+# Run the test suites of other projects against our classes, and our tests on Ray.
 others: build $(VENV)/test build/others
 	$(BIN)/python -m pytest -q -rsf -n $$(($(WORKERS) * 4 / 3)) --maxprocesses 4 --dist loadfile \
 	  -o 'python_files=suite_*.py' tests/others
@@ -195,7 +185,7 @@ $(VENV)/bench: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q ray || echo "Ray cannot be installed here: its rows will say so"
 	@touch $@
 
-## Benchmarks: bench: Measure against the peers, and write the tables in the docs
+## bench: Measure the published figures against the peers, and write them into the docs
 bench: build $(VENV)/bench
 	$(BIN)/python -m benches; status=$$?; $(BIN)/python -m benches.tools.publish && exit $$status
 
@@ -204,11 +194,11 @@ $(VENV)/microbench: $(VENV)/test
 	@touch $@
 
 # Options go to pytest: make microbench ARGS="-k ring --benchmark-save=before"
-## Benchmarks: microbench: Run the pytest benchmarks; ARGS goes to pytest
+# Run the pytest benchmarks; ARGS goes to pytest.
 microbench: build $(VENV)/microbench
 	$(BIN)/python -m pytest benches/micro $(ARGS)
 
-## Packages: wheels: Build wheels for all supported Pythons with cibuildwheel (needs Docker or Podman)
+# Build wheels for all supported Pythons with cibuildwheel (needs Docker or Podman).
 wheels: $(BIN)/python
 	$(BIN)/python -m pip install -q cibuildwheel
 	$(BIN)/cibuildwheel --platform linux --output-dir dist
@@ -218,7 +208,7 @@ $(VENV)/docs: $(VENV)/built $(VENV)/test
 	@touch $@
 
 # Every warning, such as a dead link, is an error.
-## Everyday: docs: Build the manual in build/docs
+## docs: Build the manual in build/docs
 docs: $(VENV)/docs
 	$(BIN)/sphinx-build -q -W --keep-going docs build/docs
 	@echo "build/docs/index.html"
@@ -227,52 +217,49 @@ $(VENV)/lint: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group lint
 	@touch $@
 
-## Everyday: lint: Run ruff, cython-lint and clang-format
+## lint: Run ruff, cython-lint and clang-format
 lint: $(VENV)/lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/cython-lint dsm_native tests/protocols
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files '*.c' '*.h')
 
-## Everyday: types: Run mypy, and compare the stubs with the bindings
+# Run mypy, and compare the stubs with the bindings.
 types: $(VENV)/lint
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/style/test_stubs.py
 
-## C core: ctest: Run the C tests on the real and a simulated kernel
-## C core: asan: Run the C tests under AddressSanitizer and UBSan
-## C core: brief-programs: Compile the programs of brief-sim, brief-linux and tsan
-## C core: brief-sim: Run a shorter asan on the simulated kernel
-## C core: brief-linux: Run a shorter asan on the real kernel
-## C core: tsan: Run the threaded C tests under ThreadSanitizer
+# `asan` adds AddressSanitizer and UBSan, and `tsan` runs the threaded tests under ThreadSanitizer.
+# `brief-sim` and `brief-linux` are a shorter `asan` on each kernel, which `brief-programs` compiles.
+## ctest: Run the C tests on the real and a simulated kernel
 ctest asan brief-programs brief-sim brief-linux tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
-## C core: kill-programs: Compile the programs of kill and crash without running them
+# Compile the programs of kill and crash without running them.
 kill-programs: build
 	+$(KILL) all
 
 # Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
 CROSS_CC ?= aarch64-linux-gnu-gcc
-## C core: cross: Compile and link the C core for aarch64
+# Compile and link the C core for aarch64.
 cross:
 	@mkdir -p build
 	$(CROSS_CC) -std=gnu11 -O0 -Wall -Wextra -Werror -fPIC -shared -Wl,--no-undefined \
 	  csrc/*/*.c -o build/libdsm_core_aarch64.so -lpthread -lm
 
-## C core: arm: Run the C tests and the README's examples on aarch64 under qemu
+# Run the C tests and the README's examples on aarch64 under qemu.
 arm: build
 	$(MAKE) -k -C tests/arm -j$(PROCESSORS)
 
-## C core: memcheck: Check the data that the bindings pass to the core, under Valgrind
+# Check the data that the bindings pass to the core, under Valgrind.
 memcheck: build $(VENV)/test
 	$(BIN)/python tests/regions/memcheck.py
 
-## C core: kill: Kill large changes and cache calls at every instruction, and corrupt thousands of segments
+## kill: Kill large changes and cache calls at every instruction, and corrupt thousands of segments
 kill: build
 	$(KILL) -j$(PROCESSORS) quick
 
-## Long tests: crash: Kill every kind of change at every instruction, and run long chaos campaigns
+# Kill every kind of change at every instruction, and run long chaos campaigns.
 crash: build $(VENV)/test
 	$(CAMPAIGN) crash $(if $(AGAIN),--again)
 
@@ -280,12 +267,12 @@ kill-%: build
 	$(KILL) -j$(PROCESSORS) run-$*
 
 LEVELS ?= sequential or causal or eventual
-## Long tests: levels: Check a million operations at each weaker consistency level, under faults
+# Check a million operations at each weaker consistency level, under faults.
 levels: build $(VENV)/test
 	DSM_LONG=1 DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/regions/test_levels.py \
 	  -k '$(LEVELS)'
 
-## Long tests: sim: Simulate clusters of every protocol for minutes, over many seeds
+# Simulate clusters of every protocol for minutes, over many seeds.
 sim: build $(VENV)/test
 	$(BIN)/python tests/protocols/run.py --minutes 3
 
@@ -295,34 +282,32 @@ $(VENV)/fuzz: $(VENV)/installed
 
 # The readers of keys, records and checkpoints under a coverage-guided fuzzer with AddressSanitizer,
 # for FUZZ_SECONDS each (60 by default). Needs clang.
-## Long tests: fuzz: Fuzz the readers of keys, records and checkpoints for FUZZ_SECONDS each
+# Fuzz the readers of keys, records and checkpoints for FUZZ_SECONDS each.
 fuzz: build $(VENV)/fuzz
 	$(MAKE) -C tests/fuzz -j$(PROCESSORS) PYTHON=$(if $(filter /%,$(BIN)),,../../)$(BIN)/python
 
-## C core: litmus: Count the outcomes that each memory order allows between two processes
+# Count the outcomes that each memory order allows between two processes.
 litmus:
 	$(MAKE) -C tests/litmus run
 
-## Long tests: mutations: Plant every known bug in the C core, and record which test catches it
+# Plant every known bug in the C core, and record which test catches it.
 mutations: build $(VENV)/test
 	$(BIN)/python tests/mutations/plant.py --write
 
-## Packages: release-fixtures: Record this version's API and stored data under the name RELEASE
+# Record this version's stored data under the name RELEASE.
 release-fixtures: build $(VENV)/test
 	$(BIN)/python tests/released/add_release.py $(RELEASE)
 
-## Packages: release: Check the results of test-long and bench, then build and test the packages in dist/
+## release: Build and test the packages of the last commit, and leave them in dist/
 release: build
 	@changes=$$(git status --porcelain) && test -z "$$changes" || \
 	  { echo "cannot release: commit or revert the changes first"; exit 1; }
-	$(CAMPAIGN) --check
-	$(BIN)/python -m benches.tools.check_release
 	$(MAKE) test-pythons
 	.ci/packages test-git
 	rm -rf dist && mkdir dist && cp build/packages/*.tar.gz build/packages/wheels-*/*.whl dist
 	@sha256sum dist/*
 
-## Everyday: clean: Remove the build products and the virtual environment
+## clean: Remove the build products and the virtual environment
 clean:
 	rm -rf build dist *.egg-info $(VENV) .pytest_cache .hypothesis .mypy_cache .ruff_cache
 	find dsm_native/_native tests/protocols \( -name '*.so' -o -name '*.c' \) -delete

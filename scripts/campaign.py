@@ -1,9 +1,9 @@
-"""Runs the long tests part by part, and records the commit and the result of each.
+"""Runs the long tests part by part, and records the result of each in `build/`.
 
-A run takes the failed parts first, then those that a release still needs, and then the oldest. It
-skips a part that has passed with the current inputs, so it continues where the last run stopped.
-The record is replaced atomically after each part. An interrupted part leaves no result. Run this
-from the root of the checkout.
+A run takes the failed parts first, then those that have never run, and then the oldest. It skips a
+part that has passed with the current inputs, so it continues where the last run stopped. The record
+is replaced atomically after each part. An interrupted part leaves no result. Run this from the root
+of the checkout.
 """
 
 from __future__ import annotations
@@ -23,16 +23,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-from campaign_parts import Part, Parts, Rule, list_parts
+from campaign_parts import Part, Parts, list_parts
 
-RECORD = Path("tests/long_results.jsonl")
+RECORD = Path("build/long_results.jsonl")
 PART_SECONDS_MAX = 600
-STATES = ("FAILED", "NEEDED", "not run", "older", "passed")  # in the order in which they run
-BLOCKING = STATES[:2]
-# Build products, caches, editors' files and the record itself are no inputs.
-NO_INPUT = re.compile(
-    r"/(\.|__pycache__/)|(\.o|\.so|~)$|^(dsm_native|tests/protocols)/.*\.c$|^tests/long_results\."
-)
+STATES = ("FAILED", "not run", "older", "passed")  # in the order in which they run
+# Build products, caches and editors' files are no inputs.
+NO_INPUT = re.compile(r"/(\.|__pycache__/)|(\.o|\.so|~)$|^(dsm_native|tests/protocols)/.*\.c$")
 
 Result = dict[str, Any]
 
@@ -47,11 +44,6 @@ def hash_inputs(inputs: tuple[str, ...]) -> str:
     return digest.hexdigest()[:12]
 
 
-def count_releases() -> int:
-    """Count the recorded releases. Unlike a commit's ancestry, this number survives a rebase."""
-    return len(list(Path("tests/released").glob("*/surface.txt")))
-
-
 def read_results() -> dict[str, Result]:
     lines = RECORD.read_text().splitlines() if RECORD.exists() else []
     return {result["part"]: result for result in map(json.loads, lines)}
@@ -61,6 +53,7 @@ def record_result(result: Result) -> None:
     with open(__file__) as lock:  # two runs may share the parts between them
         fcntl.flock(lock, fcntl.LOCK_EX)
         results = read_results() | {result["part"]: result}
+        RECORD.parent.mkdir(exist_ok=True)
         draft = RECORD.with_suffix(".new")
         draft.write_text("".join(json.dumps(results[name]) + "\n" for name in sorted(results)))
         draft.replace(RECORD)
@@ -76,22 +69,17 @@ def list_changes(result: Result, part: Part) -> list[str]:
 
 
 def describe_state(result: Result | None, part: Part) -> str:
-    if result and not result["passed"]:
+    if result is None:
+        return "not run"
+    if not result["passed"]:
         return "FAILED"
-    if result and not list_changes(result, part):
-        return "passed"
-    if part.rule is Rule.ROTATION:
-        return "older" if result else "not run"
-    if result and part.rule is Rule.PER_RELEASE:
-        is_recent = (result["releases"], result["command"]) == (count_releases(), part.command)
-        return "older" if is_recent else "NEEDED"
-    return "NEEDED"
+    return "older" if list_changes(result, part) else "passed"
 
 
 def describe_result(result: Result, part: Part) -> str:
     days = (datetime.date.today() - datetime.date.fromisoformat(result["date"][:10])).days
     notes = [f"{days} day{'s' * (days != 1)} old", *list_changes(result, part)]
-    if result["s"] > PART_SECONDS_MAX and part.rule is not Rule.STRICT:
+    if result["s"] > PART_SECONDS_MAX:
         notes.append("too long: split this part")
     return f"{result['commit']} {result['s']:5} s  {', '.join(notes)}"
 
@@ -101,7 +89,6 @@ def run_part(name: str, part: Part) -> None:
     tested = {
         "commit": subprocess.getoutput("git rev-parse --short HEAD 2>/dev/null"),
         "date": datetime.datetime.now().isoformat(timespec="seconds"),
-        "releases": count_releases(),
         "inputs": hash_inputs(part.inputs),
     }
     variables = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
@@ -152,19 +139,16 @@ def main(arguments: list[str], parts: Parts) -> int:
     parser = argparse.ArgumentParser(description="Run the long tests, and record their results.")
     parser.add_argument("names", nargs="*", help="parts, or groups such as crash/step")
     parser.add_argument("--again", action="store_true", help="also run the parts that have passed")
-    parser.add_argument("--check", action="store_true", help="fail if a part blocks a release")
-    parser.add_argument("--needed", action="store_true", help="run only the parts that block one")
+    parser.add_argument("--list", action="store_true", help="only show the last results")
     parser.add_argument("--minutes", type=float, default=math.inf, help="the time budget")
     options = parser.parse_intermixed_args(arguments)
     chosen = {} if options.names else parts
     for group in options.names:
         members = {name: parts[name] for name in parts if f"{name}/".startswith(f"{group}/")}
-        chosen |= members or parser.error(f"no part is named {group}; --check lists them")
-    if not options.check:
-        states = STATES if options.again else BLOCKING if options.needed else STATES[:-1]
-        run_parts(chosen, states, options.minutes)
-    is_partial = options.minutes < math.inf and not options.check
-    return int(bool({*report(chosen)} & ({"FAILED"} if is_partial else {*BLOCKING})))
+        chosen |= members or parser.error(f"no part is named {group}; --list shows them")
+    if not options.list:
+        run_parts(chosen, STATES if options.again else STATES[:-1], options.minutes)
+    return int("FAILED" in report(chosen))
 
 
 if __name__ == "__main__":

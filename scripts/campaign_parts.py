@@ -1,11 +1,10 @@
 """The parts of `make crash` and `make test-long`, each with its command and inputs.
 
-Each part but `ci` should take less than ten minutes on two cores. Split one that outgrows that.
+Each part should take less than ten minutes on two cores. Split one that outgrows that.
 """
 
 from __future__ import annotations
 
-import enum
 import re
 import runpy
 from pathlib import Path
@@ -13,28 +12,17 @@ from typing import NamedTuple
 
 PYTEST = "python -m pytest -q -rsfE --timeout 900"
 # The number of parts for each file whose long tests do not fit into one.
-LONG_SHARDS = {"test_full_store": 4, "test_mp_meaning": 4, "test_upgrade_steps": 3}
-LONG_SHARDS |= {"test_benches": 3}
+LONG_SHARDS = {"test_full_store": 4, "test_mp_meaning": 4, "test_benches": 3}
 
 C_TESTS = ("csrc", "tests/c")
 KILL_TESTS = ("csrc", "tests/kill", "setup.py")  # they link the library that setup.py compiles
 PACKAGE = ("csrc", "dsm_native", "dsm_native_pytest.py", "pyproject.toml", "setup.py")
 PYTHON_TESTS = (*PACKAGE, "scripts/bindings_prelude.h", "scripts/translate.py", "tests")
-CI_INPUTS = (*PACKAGE, ".ci", "MANIFEST.in", "Makefile", "examples", "scripts", "tests")
-
-
-class Rule(enum.Enum):
-    """The pass that a release needs. A recorded failure blocks it under every rule."""
-
-    STRICT = "with the released inputs"
-    PER_RELEASE = "since the last release, or with the released inputs"
-    ROTATION = "none"
 
 
 class Part(NamedTuple):
     command: str
     inputs: tuple[str, ...] = PYTHON_TESTS  # the files and directories that decide the result
-    rule: Rule = Rule.ROTATION
 
 
 Parts = dict[str, Part]
@@ -54,9 +42,7 @@ def list_c_crash_parts() -> Parts:
     parts = {}
     for path in sorted(Path("tests/c").glob("test_*crash*.c")):
         command = f"make -C tests/c crash ONLY={path.stem}"
-        parts[f"points/{path.stem.removeprefix('test_')}"] = Part(
-            command, C_TESTS, Rule.PER_RELEASE
-        )
+        parts[f"points/{path.stem.removeprefix('test_')}"] = Part(command, C_TESTS)
     scenarios = re.findall(r'^ +\{"(.+?)",', Path("tests/kill/world.c").read_text(), re.M)
     commands = {
         "step/" + re.sub(r"\W+", "-", name): f"make kill-step ARGS='--only \"{name}\"'"
@@ -65,9 +51,7 @@ def list_c_crash_parts() -> Parts:
     commands["step/cache"] = "make kill-step_cache"
     for number in range(1, 5):
         commands[f"corruption/{number}"] = "make kill-corruption ARGS='--count 25000'"
-    return parts | {
-        name: Part(line, KILL_TESTS, Rule.PER_RELEASE) for name, line in commands.items()
-    }
+    return parts | {name: Part(line, KILL_TESTS) for name, line in commands.items()}
 
 
 def list_python_crash_parts() -> Parts:
@@ -84,8 +68,8 @@ def list_python_crash_parts() -> Parts:
 
 def list_c_parts() -> Parts:
     parts = {"ctest": Part("make ctest", C_TESTS)}
-    parts["tsan"] = Part("make tsan", C_TESTS, Rule.PER_RELEASE)
-    parts["kill"] = Part("make kill", KILL_TESTS, Rule.PER_RELEASE)
+    parts["tsan"] = Part("make tsan", C_TESTS)
+    parts["kill"] = Part("make kill", KILL_TESTS)
     programs = sorted(path.stem for path in Path("tests/c").glob("test_*.c"))
     for start in range(4):
         command = f"make asan ONLY='{' '.join(programs[start::4])}'"
@@ -110,7 +94,6 @@ def list_python_parts() -> Parts:
     parts["test-glibc"] = Part("DSM_CFLAGS=-O0 make test-glibc")
     for level in ("sequential", "causal", "eventual"):
         parts[f"levels/{level}"] = Part(f"make levels LEVELS={level}")
-    parts |= split_tests("test-old", Part("make test-old", rule=Rule.PER_RELEASE), 3)
     for area in runpy.run_path("tests/mutations/areas.py")["AREAS"]:
         command = f"python tests/mutations/plant.py --area {area}"
         if area == "engine":
@@ -126,14 +109,12 @@ def list_python_parts() -> Parts:
     for path in sorted(Path("tests/guest/scenarios").glob("*.sh")):
         command = f"make test-guest GUEST_TESTS={path.stem}"
         parts[f"guest/{path.stem}"] = Part(command, (*PYTHON_TESTS, "examples/shop.service"))
-    for version, rule in (("3.15", Rule.ROTATION), ("3.14t", Rule.PER_RELEASE)):
-        part = Part(f".ci/packages suite {version}", rule=rule)
-        parts |= split_tests(f"newest/{version}", part, 10)
+    for version in "3.15", "3.14t":
+        parts |= split_tests(f"newest/{version}", Part(f".ci/packages suite {version}"), 10)
     return parts
 
 
 def list_parts() -> Parts:
     crash = list_c_crash_parts() | list_python_crash_parts()
     parts = {f"crash/{name}": part for name, part in crash.items()}
-    parts["ci"] = Part(".ci/run", CI_INPUTS, Rule.STRICT)
     return parts | list_c_parts() | list_python_parts()

@@ -1,4 +1,4 @@
-"""`make test-long` resumes where it stopped, and `make release` accepts only passes that hold."""
+"""`make test-long` resumes where it stopped, and repeats the parts whose inputs have changed."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from processes import ROOT, environment
 
 sys.path.append(str(ROOT / "scripts"))
 import campaign  # noqa: E402
-from campaign_parts import C_TESTS, CI_INPUTS, Part, Rule, list_parts  # noqa: E402
+from campaign_parts import C_TESTS, Part, list_parts  # noqa: E402
 
 PARTS = {
-    "crash/a": Part("echo a >>log", C_TESTS, Rule.PER_RELEASE),
+    "crash/a": Part("echo a >>log", C_TESTS),
     "crash/b": Part("echo b >>log; test -e fixed"),
-    "c": Part("echo c >>log", CI_INPUTS, Rule.STRICT),
+    "c": Part("echo c >>log", ("examples",)),
 }
 
 
@@ -29,7 +29,6 @@ def write(path):
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("tests").mkdir()
 
     def run_campaign(*arguments):
         Path("log").write_text("")
@@ -41,30 +40,27 @@ def run(tmp_path, monkeypatch):
 @pytest.fixture
 def all_passed(run):
     Path("fixed").touch()
-    assert run() == (0, ["a", "c", "b"])
+    assert run() == (0, ["a", "b", "c"])
 
 
 def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
     assert run("crash") == (1, ["a", "b"])
-    assert run("--check") == (1, [])
+    assert run("--list") == (1, [])
     Path("fixed").touch()
     assert run() == (0, ["b", "c"])
-    assert run("--check") == run() == (0, [])
+    assert run("--list") == run() == (0, [])
     assert run("c", "--again") == (0, ["c"])
 
 
 @pytest.mark.parametrize(
     ("path", "outdated"),
     [
-        ("csrc/base/word.h", ["c"]),
-        ("tests/c/test_crash.c", ["c"]),
-        ("dsm_native/__init__.py", ["c"]),
-        ("dsm_native/_native/regions/region.pyx", ["c"]),
-        ("tests/regions/test_region.py", ["c"]),
-        ("setup.py", ["c"]),
-        ("tests/released/1.0/surface.txt", ["c"]),
+        ("csrc/base/word.h", ["a", "b"]),
+        ("tests/c/test_crash.c", ["a", "b"]),
+        ("dsm_native/_native/regions/region.pyx", ["b"]),
+        ("tests/regions/test_region.py", ["b"]),
+        ("setup.py", ["b"]),
         ("examples/bank.py", ["c"]),
-        (".ci/run", ["c"]),
         ("docs/index.md", []),
         ("dsm_native/_native/regions/region.c", []),
         ("dsm_native/_native/_library.so", []),
@@ -73,20 +69,7 @@ def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
 )
 def test_a_changed_file_outdates_only_the_passes_that_need_it(path, outdated, run, all_passed):
     write(path)
-    assert run("--check") == (int(bool(outdated)), [])
-    assert run("--needed") == (0, outdated)
-
-
-def test_a_release_needs_a_new_pass_of_a_required_part_whose_inputs_changed(run, all_passed):
-    write("tests/released/1.0/surface.txt")
-    write("csrc/base/word.h")
-    assert run("crash", "--check") == (1, [])
-    assert run("crash", "--needed") == (0, ["a"])
-
-
-def test_a_part_in_rotation_that_never_ran_blocks_no_release(run):
-    assert run("--needed") == (0, ["a", "c"])
-    assert run("--check") == (0, [])
+    assert run() == (0, outdated)
 
 
 def test_a_time_budget_goes_to_failed_parts_and_then_to_the_oldest(run, monkeypatch):
@@ -106,7 +89,7 @@ def test_a_pass_with_older_inputs_is_listed_with_its_age(run, all_passed, capsys
     campaign.record_result(result | {"date": "2020-01-01"})
     write("dsm_native/__init__.py")
     capsys.readouterr()
-    assert run("crash", "--check") == (0, [])
+    assert run("crash", "--list") == (0, [])
     _, line, total = capsys.readouterr().out.splitlines()
     days, _, notes = line.partition(" s  ")[2].partition(" ")
     assert (datetime.date.today() - datetime.date(2020, 1, 1)).days - int(days) in (0, 1)
@@ -117,30 +100,24 @@ def test_a_pass_with_older_inputs_is_listed_with_its_age(run, all_passed, capsys
 def test_a_failure_stays_after_its_inputs_change(run):
     assert run("crash/b") == (1, ["b"])
     write("dsm_native/__init__.py")
-    write("tests/released/1.0/surface.txt")
-    assert run("crash/b", "--check") == (1, [])
+    assert run("crash/b", "--list") == (1, [])
 
 
 def test_inputs_that_change_during_a_part_outdate_its_pass(run, monkeypatch):
-    monkeypatch.setitem(PARTS, "c", Part("echo c >>log; echo >>setup.py", rule=Rule.STRICT))
-    assert run("c") == (1, ["c"])
+    monkeypatch.setitem(PARTS, "c", Part("echo c >>log; echo >>setup.py"))
+    assert run("c") == run("c") == (0, ["c"])
 
 
-def test_only_ci_is_strict_and_few_parts_are_needed_for_each_release(monkeypatch):
+def test_every_part_has_existing_inputs_that_include_the_core(monkeypatch):
     monkeypatch.chdir(ROOT)
     parts = list_parts()
     assert all(Path(path).exists() for part in parts.values() for path in part.inputs)
-    assert [name for name, part in parts.items() if part.rule is Rule.STRICT] == ["ci"]
-    needed = ("crash/points", "crash/step", "crash/corruption", "kill", "tsan", "test-old")
-    for name, part in parts.items():
-        assert (part.rule is Rule.PER_RELEASE) == name.startswith((*needed, "newest/3.14t"))
     assert all("csrc" in part.inputs for part in parts.values())
 
 
 def test_a_changed_command_outdates_a_pass(run, monkeypatch):
     assert run("c") == (0, ["c"])
     monkeypatch.setitem(PARTS, "c", PARTS["c"]._replace(command="echo d >>log"))
-    assert run("c", "--check") == (1, [])
     assert run("c") == (0, ["d"])
 
 

@@ -30,14 +30,9 @@ jobs:
           - {job: packages}
           - {job: core}
     steps:
-      - if: contains(fromJSON('["python", "compatibility"]'), matrix.job) && !vars.PIP_EXTRA_INDEX_URL
-        run: |
-          echo "::error::Set the repository variable PIP_EXTRA_INDEX_URL to an index that has the" \
-            "CPU build of PyTorch. The default build includes CUDA, and can fill the disk."
-          exit 1
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the programs of the releases are read from the history
+          fetch-depth: 0 # the programs of the last release are read from the history
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - if: matrix.job == 'packages'
         uses: mamba-org/setup-micromamba@v2
@@ -54,4 +49,5 @@ jobs:
       - run: bash .ci/run ${{ matrix.job }}
         env:
           DSM_SHARD: ${{ matrix.shard }}
-          PIP_EXTRA_INDEX_URL: ${{ vars.PIP_EXTRA_INDEX_URL }}
+          # The default build of PyTorch includes CUDA, and can fill the disk.
+          PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
