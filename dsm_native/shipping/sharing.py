@@ -18,7 +18,6 @@ from functools import lru_cache, partial
 from typing import Any
 
 from dsm_native._native.tasks.object_graph import find_within, have_in_common
-from dsm_native.shipping.pickling import is_importable
 
 _ATOMS = {int, float, complex, str, bytes, bool, range, type(None), type(...)}
 _NOT_COPIED = (type, enum.Enum, types.ModuleType, types.CodeType, types.FrameType)
@@ -79,8 +78,12 @@ def _is_listed(kind: type) -> bool:
 
 
 def _has_name(value: Any) -> bool:
+    if not callable(value):
+        return False
+    from dsm_native.shipping.pickling import is_importable  # too slow for the start of `mp.Pool`
+
     try:
-        return callable(value) and is_importable(value)
+        return is_importable(value)
     except Exception:  # from the value's `__getattr__`
         return False
 
@@ -129,12 +132,14 @@ def _list_fixed_parts(value: Any) -> Iterable[Any] | None:
     return () if _has_name(value) else None
 
 
-def is_mutable(value: Any) -> bool:
-    """Return whether a task could change the value, or any object within it."""
+def is_mutable(value: Any, is_exempt: Callable[[Any], bool] | None = None) -> bool:
+    """Return whether a task could change the value, or any object within it that is not exempt."""
     waiting, seen = [value], {}
     while waiting:
         if id(value := waiting.pop()) not in seen:
             seen[id(value)] = value
+            if is_exempt is not None and is_exempt(value):
+                continue
             if (parts := _list_fixed_parts(value)) is None:
                 return True
             waiting += [part for part in parts if type(part) not in (int, float, str)]

@@ -142,11 +142,9 @@ cdef bytes pickle_customized(object value, object override, object check_buffer)
     return file.getvalue()
 
 
-cdef bytes pickle_value(object value, list buffers, object override, bint is_result,
-                        object check_buffer, list lent):
-    cdef Output output = Output.__new__(Output)
+cdef object create_pickler(Output output, int protocol, object override, bint is_result,
+                           object check_buffer, list lent):
     cdef dict table = {}
-    output.chunks, output.buffers = [], buffers
     if find_numpy():
         table = scalar_reducers.copy()
         table[ndarray] = output.reduce_array
@@ -160,15 +158,52 @@ cdef bytes pickle_value(object value, list buffers, object override, bint is_res
         guard = getattr(module, "guard_reducers", None)
         if guard is not None:
             guard(table, is_result)
-    if override is None:
-        pickler = Pickler(output, PROTOCOL)
-    else:
-        pickler = _OverridablePickler(output, PROTOCOL, True,
-                                      check_buffer if PROTOCOL >= 5 else None)
+    kind = Pickler if override is None else _OverridablePickler
+    pickler = kind(output, protocol, True, check_buffer if protocol >= 5 else None)
+    if override is not None:
         pickler.reducer_override = override
     pickler.dispatch_table = table
-    pickler.dump(value)
+    return pickler
+
+
+cdef bytes pickle_value(object value, list buffers, object override, bint is_result,
+                        object check_buffer, list lent):
+    cdef Output output = Output.__new__(Output)
+    output.chunks, output.buffers = [], buffers
+    create_pickler(output, PROTOCOL, override, is_result, check_buffer, lent).dump(value)
     return b"".join(output.chunks)
+
+
+def dump_part(value, override, buffer_callback, list lent, memo=None):
+    """Serialize as `dumps` does, but always as a pickle of protocol 5.
+
+    Return the list of the stream and the buffers of its arrays, and the pickler's memo. A part that
+    gets the `memo` of an earlier part refers to the objects of that part.
+    """
+    cdef Output output = Output.__new__(Output)
+    output.chunks, output.buffers = [], []
+    pickler = create_pickler(output, 5, override, False, buffer_callback, lent)
+    if memo is not None:
+        pickler.memo = memo
+    pickler.dump(value)
+    message = [b"".join(output.chunks), *[PickleBuffer(one).raw() for one in output.buffers]]
+    output.chunks = output.buffers = None  # the memo keeps the pickler alive
+    return message, pickler.memo
+
+
+def load_parts(list messages, list pickle_buffers):
+    """Return the values of the parts of `dump_part`, which may refer to the earlier ones."""
+    cdef list values = []
+    file = io.BytesIO()
+    unpickler = pickle.Unpickler(file, buffers=pickle_buffers)
+    for message in messages:
+        file.__init__(message[0])  # one unpickler reads all, because a memo cannot be assigned
+        token = current_buffers.set(message[1:])
+        try:
+            values.append(unpickler.load())
+        finally:
+            current_buffers.reset(token)
+    return values
 
 
 cpdef object dumps(object value, object override=None, bint is_result=False, check_buffer=None,
