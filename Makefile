@@ -187,7 +187,7 @@ $(VENV)/bench: $(VENV)/built $(VENV)/test
 
 ## bench: Measure the published figures against the peers, and write them into the docs
 bench: build $(VENV)/bench
-	$(BIN)/python -m benches; status=$$?; $(BIN)/python -m benches.tools.publish && exit $$status
+	$(BIN)/python -m benches; status=$$?; $(BIN)/python -m benches.tools.publish --run build/bench && exit $$status
 
 $(VENV)/microbench: $(VENV)/test
 	$(BIN)/python -m pip install -q --group microbench

@@ -1,17 +1,16 @@
 """Measure dsm_native and its peers: `python -m benches [--quick] [SUBJECT | SUBJECT.PART ...]`.
 
-The results are saved after each part. A complete run saves them in `benches/results/`, and any
-other in `build/bench/`. The exit status is 1 if a part failed. A missed target is no failure.
-A complete run retains the recent results of some slow parts (harness/rotation.py).
+Without names, it runs the parts behind the published figures. The results are saved in
+`build/bench/` after each part. The exit status is 1 if a part failed. Missed targets do not count.
 """
 
 import argparse
-import json
 import sys
 from pathlib import Path
 
-from benches import RESULTS, ROOT
-from benches.harness import machine, plot, rotation, table
+from benches import ROOT
+from benches.harness import machine, plot, table
+from benches.harness.figures import list_published_parts
 from benches.harness.parts import find_parts, load_part, run_part
 from benches.harness.results import read_results, write_results
 from benches.peers import OURS
@@ -20,36 +19,28 @@ from benches.peers import OURS
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benches", description=__doc__)
     names = find_parts()
-    parser.add_argument("parts", nargs="*", help=f"default: all of {', '.join(names)}")
+    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(names)}")
     parser.add_argument("--quick", action="store_true", help="a smoke test with tiny sizes")
-    parser.add_argument("--output", type=Path, help="the folder for the JSON and the charts")
-    parser.add_argument("--update", action="store_true", help="keep the last run's other parts")
+    parser.add_argument("--output", type=Path, default=ROOT / "build" / "bench", help="a folder")
     options = parser.parse_args()
     subjects = {name: name.partition(".")[0] for name in names}
     if unknown := set(options.parts) - {*names, *subjects.values()}:
         parser.error(f"no such part or subject: {', '.join(sorted(unknown))}; see --help")
-    if options.update and options.quick:
-        parser.error("a quick run cannot update another run")
-    if options.output is None:
-        published = options.update or not (options.parts or options.quick)
-        options.output = RESULTS if published else ROOT / "build" / "bench"
-    options.rotates = (
-        not (options.parts or options.quick or options.update)
-        and (options.output / "latest.json").exists()
-    )
-    wanted = set(options.parts or names)
+    wanted = set(options.parts or list_published_parts())
     options.parts = [name for name in names if wanted & {name, subjects[name]}]
     return options
 
 
 def report(path: Path) -> None:
-    """Print the table of a run, and draw the chart of the peers."""
+    """Print and save the table of a run, and draw the chart of the peers."""
     result = read_results(path)
     heading = f"{machine.one_line(result['machine'])}\n{machine.quietness(**result['noise'])}"
     if result["quick"]:
         heading = f"QUICK RUN, THE FIGURES MEAN NOTHING\n{heading}"
     latencies, absent = (result["raw"].get(name, {}) for name in ("latency_us", "absent_stores"))
-    print(table.report(result["rows"], latencies, absent, heading))
+    text = table.report(result["rows"], latencies, absent, heading)
+    print(text)
+    path.with_name("targets.md").write_text(f"{text}\n")
     if OURS in latencies:
         try:
             plot.draw_peers(latencies, path.with_name("peers.png"))
@@ -62,25 +53,12 @@ def main() -> int:
     parts = {name: load_part(name) for name in options.parts}
     options.output.mkdir(parents=True, exist_ok=True)
     path, host = options.output / "latest.json", machine.describe()
-    if options.update:
-        result = json.loads(path.read_text())
-        result.setdefault("again", []).append(
-            f"{', '.join(parts)} on {host['cpu']}, {host['date']}"
-        )
-    else:
-        noise = {"before": machine.noise()}
-        result = {"machine": host, "noise": noise, "quick": options.quick, "parts": {}}
-    version, retained = host["packages"]["dsm_native"], {}
-    if options.rotates:
-        retained = rotation.select_retained(read_results(path)["parts"], version)
-        result["parts"] |= retained
+    noise = {"before": machine.noise()}
+    result = {"machine": host, "noise": noise, "quick": options.quick, "parts": {}}
+    version = host["packages"]["dsm_native"]
     for name, part in parts.items():
-        if name in retained:
-            continue
         entry = result["parts"][name] = run_part(part, options.quick) | {"version": version}
-        result["parts"] = dict(sorted(result["parts"].items()))
-        if not options.update:
-            result["noise"]["after"] = machine.noise()
+        noise["after"] = machine.noise()
         write_results(result, path)
         print(f"{name}: {entry['seconds']} s{', FAILED' * bool(entry['error'])}", file=sys.stderr)
     report(path)

@@ -1,74 +1,59 @@
-"""Benchmark results may be incomplete between releases, but `make release` refuses such results."""
+"""The published figures come from runs, and a run replaces only the parts that it has measured."""
 
 from __future__ import annotations
 
-import json
 import sys
 
 import pytest
 from processes import ROOT
 
-import dsm_native as dsm
-
 sys.path.insert(0, str(ROOT))
-from benches import RESULTS  # noqa: E402
-from benches.harness import rotation  # noqa: E402
+from benches.harness import figures  # noqa: E402
 from benches.harness.parts import find_parts  # noqa: E402
-from benches.harness.results import read_results, write_results  # noqa: E402
-from benches.tools import check_release, publish  # noqa: E402
+from benches.harness.results import collect_parts  # noqa: E402
+from benches.tools import publish  # noqa: E402
 
-PART, ROTATED = "tasks.pool_consumers", "frozen.pools"
-UNCOMPARED = {"what": "A get", "missing": "no peer is installed"}
-FAULTS = {
-    "measured version 0.0.1": lambda run: run["parts"][PART].update(version="0.0.1"),
-    "used --quick": lambda run: run.update(quick=True),
-    f"{ROTATED} measured": lambda run: run["parts"][ROTATED].update(version="0.0.1"),
-    f"{PART} has no result": lambda run: run["parts"].pop(PART),
-    "old.part no longer exists": lambda run: run["parts"].update({"old.part": create_entry()}),
-    f"{PART} exited": lambda run: run["parts"][PART].update(error="exited with status 1"),
-    "A get was not compared": lambda run: run["parts"][PART]["comparisons"].append(UNCOMPARED),
-}
+PROGRAM = {"time": {"ours": [1, 2, 9]}, "memory": {"ours": [3, 4, 9]}}
 
 
-def create_entry():
-    return {"error": None, "rows": [], "comparisons": [], "raw": {}, "version": dsm.__version__}
+def create_run(raw_by_part):
+    entry = {"subject": "Tasks", "version": "9.9", "error": None, "rows": [], "comparisons": []}
+    parts = {name: entry | {"raw": raw} for name, raw in raw_by_part.items()}
+    return {"machine": {"cpu": "a processor", "date": "today"}, "noise": {}, "parts": parts}
 
 
-@pytest.fixture
-def complete_run():
-    parts = {name: create_entry() for name in find_parts()}
-    return {"quick": False, "parts": parts}
+def test_no_published_part_has_failed():
+    result = collect_parts(figures.read_figures(), "tables")
+    assert {*result["parts"]} & {*find_parts()} >= figures.QUOTED_PARTS
+    assert {name: part["error"] for name, part in result["parts"].items() if part["error"]} == {}
+    assert [row for row in result["comparisons"] if "missing" in row] == []
 
 
-def check_for_release(run, folder):
-    write_results(run, folder / "latest.json")
-    check_release.main(["--results", str(folder)])
+def test_run_of_some_parts_replaces_only_those_and_stores_no_rounds(tmp_path):
+    before, path = figures.read_figures(), tmp_path / "figures.json"
+    run = create_run(
+        {"programs.libraries": {"program_a": PROGRAM, "rounds": [1, 2]}, "cluster.ring": {}}
+    )
+    figures.write_figures(figures.merge_run(before, run), path)
+    after = figures.read_figures(path)
+    changed = [name for name, part in after["parts"].items() if part != before["parts"].get(name)]
+    assert changed == ["programs.libraries"]
+    tables = after["parts"]["programs.libraries"]["tables"]
+    assert tables == {"program_a": {"time": {"ours": 2}, "memory": {"ours": 4}, "rounds": 3}}
+    assert after["machine"] == before["machine"]
+    assert after["again"][-1] == "programs.libraries on a processor, today"
 
 
-def test_release_accepts_a_complete_run(complete_run, tmp_path, capsys):
-    check_for_release(complete_run, tmp_path)
-    assert "are complete" in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("fault", FAULTS)
-def test_release_refuses_any_other_run(fault, complete_run, tmp_path):
-    FAULTS[fault](complete_run)
-    with pytest.raises(SystemExit, match=fault):
-        check_for_release(complete_run, tmp_path)
-
-
-@pytest.mark.parametrize(("version", "is_kept"), [("0.7.0", 1), ("0.9.1", 1), ("0.10.0", 0)])
-def test_only_slow_parts_are_retained_and_for_two_more_releases(version, is_kept):
-    assert set(rotation.PARTS) < set(find_parts())
-    stored = {name: create_entry() | {"version": "0.7.0"} for name in (PART, ROTATED)}
-    assert [*rotation.select_retained(stored, version)] == [ROTATED] * is_kept
+def test_run_of_all_published_parts_replaces_the_machine():
+    run = create_run({name: {} for name in figures.list_published_parts()})
+    after = figures.merge_run(figures.read_figures(), run)
+    assert (after["machine"], after["again"]) == (run["machine"], [])
 
 
 @pytest.mark.parametrize("stored", [0, 1, -1])
-def test_every_block_can_be_published_while_parts_have_no_result(stored, tmp_path):
-    run = json.loads((RESULTS / "latest.json").read_text())
-    run["parts"] = dict(list(run["parts"].items())[:stored])
-    write_results(run, tmp_path / "latest.json")
-    result = read_results(tmp_path / "latest.json")
+def test_every_block_can_be_published_while_parts_have_no_result(stored):
+    result = figures.read_figures()
+    result["parts"] = dict(list(result["parts"].items())[:stored])
     for name, format_block in publish.BLOCKS.items():
-        assert not format_block(result, {}).endswith("--- |\n"), f"{name} is an empty table"
+        block = format_block(collect_parts(result, "tables"))
+        assert not block.endswith("--- |\n"), f"{name} is an empty table"

@@ -21,13 +21,14 @@ sys.path.append(str(ROOT))
 
 from benches.harness import (  # noqa: E402
     comparisons,
+    figures,
     parts,
     results,
     rounds,  # noqa: E402
     table,  # noqa: E402
     workload,  # noqa: E402
 )
-from benches.tools import against, publish  # noqa: E402
+from benches.tools import publish  # noqa: E402
 
 pytestmark = pytest.mark.timeout(420)  # a minute where nothing else runs
 MAY_BE_ABSENT = {"agreed_pysyncobj", "agreed_etcd", "memoize_diskcache"}
@@ -137,6 +138,7 @@ def test_the_machine_is_named_and_the_plot_is_drawn(quick):
     text, result, folder = quick
     for part in ("cpu", "kernel", "python", "date"):
         assert result["machine"][part] in text
+    assert (folder / "targets.md").read_text() in text
     assert (folder / "peers.png").exists() != ("no chart: not installed" in text)
 
 
@@ -159,18 +161,6 @@ def test_the_machine_is_named_and_the_plot_is_drawn(quick):
 )
 def test_verdicts(target, value, verdict):
     assert BY_NAME[target].verdict(value) == verdict
-
-
-@pytest.mark.parametrize(
-    ("row", "now", "lost"),
-    [("get_dict", 3.1, True), ("get_dict", 0.5, False), ("tasks_pool", 0.9, True)],
-)
-def test_row_regresses_beyond_the_worse_quartile_of_the_previous_run(row, now, lost):
-    def run(*figures):
-        return [table.row(BY_NAME[row], rounds.Findings({row: rounds.Measurement(*figures, 9)}))]
-
-    pairs = against.in_both(run(2, 1, 3), run(now, now, now))
-    assert [against.has_lost(*pair) for pair in pairs] == [lost]
 
 
 def test_a_row_that_was_not_measured_stays_in_the_report():
@@ -232,9 +222,9 @@ def test_comparison_shows_the_median_ratio_to_the_fastest_peer_or_why_there_is_n
 
 
 @given(st.lists(st.integers(1, 10**9), min_size=1), st.sampled_from([0.5, 0.99, 0.999]))
-def test_quantile_is_the_smallest_value_that_enough_do_not_exceed(figures, q):
-    ordered = sorted(figures)
-    naive = next(f for f in ordered if sum(g <= f for g in figures) >= q * len(figures))
+def test_quantile_is_the_smallest_value_that_enough_do_not_exceed(values, q):
+    ordered = sorted(values)
+    naive = next(f for f in ordered if sum(g <= f for g in values) >= q * len(values))
     assert rounds.quantile(ordered, q) == naive
 
 
@@ -246,7 +236,7 @@ def test_interleaved_rounds_alternate_and_leave_the_warm_up_out():
 
     taken = rounds.interleave({"a": contender("a"), "b": contender("b")}, 4)
     assert "".join(order[-8:]) == "abbaabba"
-    assert [len(figures) for figures in taken.values()] == [4, 4, 4, 4]
+    assert [len(values) for values in taken.values()] == [4, 4, 4, 4]
     assert all(figure < 0 for figure in taken["a"] + taken["b"])
     assert all(figure > 0 for figure in taken[rounds.first_pass("a")])
     assert len(order) == 2 * (4 + rounds.WARM_UP_ROUNDS)
@@ -295,7 +285,7 @@ def test_ratio_without_a_clear_winner_shows_its_spread(low, ratio, high, text):
     ("seconds", "text"), [([], "over 2 ×"), ([8], "2.0 ×"), ([1, 2, 4], "0.50 ×")]
 )
 def test_stopped_single_and_repeated_runs_are_compared_with_joblib(seconds, text):
-    assert publish.format_against_joblib(seconds, [2, 4, 8]) == text
+    assert publish.format_against_joblib(figures.compare_with_joblib(seconds, [2, 4, 8])) == text
 
 
 def test_every_published_program_is_pinned():
@@ -314,7 +304,7 @@ def test_comparisons_are_grouped_by_subject_with_two_digits_and_ties():
         create_part("B", ("call c", 0.5), ("call c", 1.06)),
         create_part("A", ("call d", 0.0301)),
     ]
-    text = publish.format_comparisons({"parts": dict(enumerate(run))}, {})
+    text = publish.format_comparisons({"parts": dict(enumerate(run))})
     assert [line for line in text.splitlines() if line.startswith(("#", "| call"))] == [
         "### A",
         "| call d | 30 ms | peer | 1.0 s | 0.030 × |",

@@ -1,4 +1,4 @@
-"""The file of a run, `latest.json`. It has one entry per part, with all that the tables show."""
+"""The file of a run, `latest.json`. It has one entry per part, with its rows and raw rounds."""
 
 import json
 from pathlib import Path
@@ -10,12 +10,15 @@ def write_results(result: dict, path: Path) -> None:
     partial.replace(path)
 
 
-def read_results(path: Path) -> dict:
-    """Return a run, with the rows, comparisons and raw rounds of all parts at its top level."""
-    result = json.loads(path.read_text())
+def collect_parts(result: dict, mapping: str) -> dict:
+    """Return a result with the rows, comparisons and one mapping of all parts at its top level."""
     parts = result["parts"].values()
     return result | {
         "rows": [row for part in parts for row in part["rows"]],
         "comparisons": [row for part in parts for row in part["comparisons"]],
-        "raw": {name: rounds for part in parts for name, rounds in part["raw"].items()},
+        mapping: {name: value for part in parts for name, value in part[mapping].items()},
     }
+
+
+def read_results(path: Path) -> dict:
+    return collect_parts(json.loads(path.read_text()), "raw")

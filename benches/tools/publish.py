@@ -1,19 +1,17 @@
-"""Write the benchmark results into the README, docs/performance.md and benches/targets.md.
+"""Write the benchmark results into the README and docs/performance.md.
 
 Each document has marked blocks:
 
     <!-- figures:headlines -->
     <!-- /figures -->
 
-This script fills them from `latest.json` and `instructions.json` in `benches/results/`, so no
-measurement is typed by hand. It also draws the charts of the workers and of the protocols' costs.
-It refuses the results of a quick run. `--print` shows the blocks of any run and writes nothing.
+This script fills them from `benches/results/figures.json`, so no measurement is typed by hand.
+`--run FOLDER` first takes the results of a run into that file, and draws the charts. It refuses a
+quick run. `--print` shows the blocks and writes nothing.
 """
 
 import argparse
-import json
 import re
-import statistics
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -21,19 +19,18 @@ from pathlib import Path
 
 from benches import RESULTS, ROOT
 from benches.harness import machine, plot
-from benches.harness.results import read_results
-from benches.harness.rounds import ratio as compute_ratio
-from benches.harness.table import cells
-from benches.harness.targets import number, two_digits
+from benches.harness.figures import merge_run, read_figures, write_figures
+from benches.harness.parts import find_parts
+from benches.harness.results import collect_parts, read_results
+from benches.harness.targets import two_digits
 from benches.peers import OURS
 from benches.programs import libraries, numeric, published, workers
 
-DOCUMENTS = ("README.md", "docs/performance.md", "benches/targets.md")
+DOCUMENTS = ("README.md", "docs/performance.md")
 MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
 LINE_MOVE_US = 0.1  # an assumption, which docs/performance.md states
 TIE = 0.05  # ratios this close to 1 are ties, as docs/performance.md states
 KILL_HEADING = "A worker is killed: ours / standard"
-WORKERS_CHART = "benches/results/workers.png"
 COSTS_CHART = "benches/results/costs.png"
 PARSER = "pickle or orjson"
 FROZEN_JOBS = (  # the job, the peer, and the name of its rows
@@ -55,13 +52,6 @@ FROZEN_JOBS = (  # the job, the peer, and the name of its rows
     ("8 programs each read all of those records", PARSER, "frozen_file_programs_{}"),
     ("A streamed build of 2.3 million records", "LMDB or SQLite", "frozen_file_stream_{}"),
 )
-INSTRUCTION_LABELS = {
-    "dict get": "`dict.get`",
-    "get": "`get`",
-    "get_many": "`get_many`, per item",
-    "put": "`put`",
-    "put_many": "`put_many`, per item",
-}
 
 
 def format_table(heading: tuple[str, ...], lines: list[tuple[str, ...]]) -> str:
@@ -91,9 +81,9 @@ def format_measurement(result: dict, name: str) -> str:
     return "not measured"
 
 
-def format_headlines(result: dict, _: dict) -> str:
+def format_headlines(result: dict) -> str:
     """Return the README's measurements, quoted from the other tables."""
-    latency = result["raw"].get("latency_us", {}).get(OURS)
+    latency = result["tables"].get("latency_us", {}).get(OURS)
     medians = "not measured"
     if latency:
         medians = (
@@ -130,25 +120,22 @@ def format_costs(seconds: float, peak_mb: float) -> str:
     return f"{two_digits(seconds)} s, {two_digits(peak_mb)} MB"
 
 
-def format_median_costs(rounds: dict) -> list[str]:
+def format_both_costs(table: dict) -> list[str]:
     """Return our time and memory, and those of the standard library."""
-    return [
-        format_costs(*(statistics.median(rounds[cost][peer]) for cost in ("time", "memory")))
-        for peer in libraries.PEERS
-    ]
+    return [format_costs(table["time"][peer], table["memory"][peer]) for peer in libraries.PEERS]
 
 
-def format_kills(rounds: dict) -> str:
+def format_kills(table: dict) -> str:
     """Return every outcome that a killed worker had with us, and with the standard library."""
-    return " / ".join(" or ".join(sorted({*rounds["kill"][peer]})) for peer in published.PEERS)
+    return " / ".join(" or ".join(table["kill"][peer]) for peer in published.PEERS)
 
 
-def format_program_ratios(result: dict, _: dict) -> str:
+def format_program_ratios(result: dict) -> str:
     """Return the README's table of whole programs."""
     lines = [
-        (f"{name} {job}", *format_cost_ratios(result, f"published_{name}"), format_kills(rounds))
+        (f"{name} {job}", *format_cost_ratios(result, f"published_{name}"), format_kills(table))
         for name, job in published.PROGRAMS.items()
-        if (rounds := result["raw"].get(f"published_{name}"))
+        if (table := result["tables"].get(f"published_{name}"))
     ]
     name = libraries.README_PROGRAM
     ratios = format_cost_ratios(result, f"program_{name}_fork")
@@ -156,51 +143,47 @@ def format_program_ratios(result: dict, _: dict) -> str:
     return format_table(("Whole program", "Time", "Memory", KILL_HEADING), lines)
 
 
-def format_published(result: dict, _: dict) -> str:
+def format_published(result: dict) -> str:
     """Return the costs of each package from PyPI, and the outcomes of a killed worker."""
     lines = []
     for name, job in published.PROGRAMS.items():
         row = f"published_{name}"
-        if rounds := result["raw"].get(row):
-            costs = *format_median_costs(rounds), *format_cost_ratios(result, row)
-            lines.append((f"{name} {rounds['version']} {job}", *costs, format_kills(rounds)))
+        if table := result["tables"].get(row):
+            costs = *format_both_costs(table), *format_cost_ratios(result, row)
+            lines.append((f"{name} {table['version']} {job}", *costs, format_kills(table)))
     heading = ("Program", "dsm_native", "Standard", "Time", "Memory", KILL_HEADING)
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
-def format_programs(result: dict, _: dict) -> str:
+def format_programs(result: dict) -> str:
     """Return the time and peak memory of each of our own programs with both pools."""
     lines = []
     for name, label in libraries.PROGRAMS.items():
         for method in libraries.METHODS:
             row = f"program_{name}_{method}"
-            if rounds := result["raw"].get(row):
-                costs = *format_median_costs(rounds), *format_cost_ratios(result, row)
-                lines.append((label, method, *costs, str(len(rounds["time"]["ours"]))))
+            if table := result["tables"].get(row):
+                costs = *format_both_costs(table), *format_cost_ratios(result, row)
+                lines.append((label, method, *costs, str(table["rounds"])))
     heading = ("Program", "Start method", "dsm_native", "Standard pool", "Time", "Memory", "Rounds")
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
-def format_numeric(result: dict, _: dict) -> str:
+def format_numeric(result: dict) -> str:
     """Return the time of each way to run a numeric program, relative to joblib."""
     lines = []
     for name, (label, *_details) in numeric.PROGRAMS.items():
         row = f"numeric_{name}"
-        if rounds := result["raw"].get(row):
-            times = rounds["time"]
-            costs = (statistics.median(rounds[cost]["joblib"]) for cost in ("time", "memory"))
-            ratios = (format_against_joblib(times[peer], times["joblib"]) for peer in numeric.PEERS)
+        if table := result["tables"].get(row):
+            costs = (table[cost]["joblib"] for cost in ("time", "memory"))
+            ratios = (format_against_joblib(table["ratios"][peer]) for peer in numeric.PEERS)
             memory = format_measurement(result, f"{row}_memory")
             lines.append((label, format_costs(*costs), *ratios, memory))
     heading = ("Program", "joblib", *numeric.PEERS.values(), f"Memory of {numeric.PEERS['fork']}")
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
-def format_against_joblib(seconds: list[float], joblib: list[float]) -> str:
-    if not seconds:
-        return f"over {numeric.STOP_FACTOR} ×"
-    figure = compute_ratio(seconds, joblib if len(seconds) > 1 else [statistics.median(joblib)])
-    return format_ratio(figure.value, {"low": figure.low, "high": figure.high})
+def format_against_joblib(figure: dict | None) -> str:
+    return format_ratio(figure["ratio"], figure) if figure else f"over {numeric.STOP_FACTOR} ×"
 
 
 def format_numeric_range(result: dict) -> str:
@@ -212,9 +195,9 @@ def format_numeric_range(result: dict) -> str:
     return f"{two_digits(min(ratios))} to {two_digits(max(ratios))} × joblib's time"
 
 
-def format_worker_curves(result: dict, _: dict) -> str:
+def format_worker_curves(result: dict) -> str:
     """Return the points of the README's chart."""
-    if not (job := result["raw"].get("worker_curves")):
+    if not (job := result["tables"].get("worker_curves")):
         return "Not measured.\n"
     lines = [
         (
@@ -226,7 +209,7 @@ def format_worker_curves(result: dict, _: dict) -> str:
     return format_table(("Workers", *map(str, job["workers"])), lines)
 
 
-def format_machine(result: dict, _: dict) -> str:
+def format_machine(result: dict) -> str:
     """Return the machine and its load during the run."""
     noise = machine.quietness(result["noise"]["before"], result["noise"]["after"])
     others: dict[str, list[str]] = {}
@@ -239,9 +222,12 @@ def format_machine(result: dict, _: dict) -> str:
     return f"Run: {machine.one_line(result['machine'])}. Load: {noise}.{''.join(notes)}\n"
 
 
-def format_stores(result: dict, _: dict) -> str:
+def format_stores(result: dict) -> str:
     """Return the single-call latency of every store, or the reason why it was not measured."""
-    latencies, absent = result["raw"].get("latency_us", {}), result["raw"].get("absent_stores", {})
+    latencies, absent = (
+        result["tables"].get("latency_us", {}),
+        result["tables"].get("absent_stores", {}),
+    )
     lines = []
     for name, latency in latencies.items():
         percentiles = (format_percentiles(latency, action) for action in ("get", "put"))
@@ -252,9 +238,9 @@ def format_stores(result: dict, _: dict) -> str:
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
-def format_levels(result: dict, _: dict) -> str:
+def format_levels(result: dict) -> str:
     """Return the chart and the table of each consistency level and protocol."""
-    if not (medians := result["raw"].get("costs_us")):
+    if not (medians := result["tables"].get("costs_us")):
         return "Not measured.\n"
     lines = [
         (label, *(f"{two_digits(row[call])} µs" for call in ("get", "put")))
@@ -274,7 +260,7 @@ def format_time(seconds: float) -> str:
     )
 
 
-def format_comparisons(result: dict, _: dict) -> str:
+def format_comparisons(result: dict) -> str:
     """Return one table per subject, from our best ratio to our worst, with losses in bold."""
     subjects: dict[str, list[dict]] = {}
     for part in result["parts"].values():
@@ -299,7 +285,7 @@ def format_comparisons(result: dict, _: dict) -> str:
     return "\n".join(sections)
 
 
-def format_missing(result: dict, _: dict) -> str:
+def format_missing(result: dict) -> str:
     """Return the parts that failed, and the comparisons that have no result."""
     errors = {name: part["error"] for name, part in result["parts"].items()}
     lines = [(f"The part `{name}`", error) for name, error in errors.items() if error]
@@ -309,27 +295,14 @@ def format_missing(result: dict, _: dict) -> str:
     return format_table(("Not measured", "Reason"), lines)
 
 
-def format_targets(result: dict, _: dict) -> str:
-    """Return one section per subject."""
-    sections: dict[str, list[tuple[str, ...]]] = {}
-    for part in result["parts"].values():
-        sections.setdefault(part["subject"], []).extend(map(cells, part["rows"]))
-    heading = ("Measurement", "Result", "Spread", "Target", "Aim", "Verdict")
-    return "\n".join(
-        f"## {topic}\n\n{format_table(heading, lines)}"
-        for topic, lines in sections.items()
-        if lines
-    )
-
-
-def format_part(name: str, result: dict, _: dict) -> str:
+def format_part(name: str, result: dict) -> str:
     """Return the results of one part."""
     rows = result["parts"].get(name, {}).get("rows", ())
     lines = [(row["what"], format_measurement(result, row["name"])) for row in rows]
     return format_table(("Measurement", "Result"), lines) if lines else "Not measured.\n"
 
 
-def format_frozen(result: dict, _: dict) -> str:
+def format_frozen(result: dict) -> str:
     """Return the time and the memory of each job on frozen values, relative to its peer."""
     names = {row["name"] for row in result["rows"]}
     lines = [
@@ -341,19 +314,19 @@ def format_frozen(result: dict, _: dict) -> str:
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
-def format_hit_ratios(result: dict, _: dict) -> str:
+def format_hit_ratios(result: dict) -> str:
     """Return the hit ratios of a cache and of LRU for each trace."""
     lines = [
         (name.replace("_", " "), f"{ours:.1f} %", f"{lru:.1f} %")
-        for name, (ours, lru) in result["raw"].get("hit_ratios", {}).items()
+        for name, (ours, lru) in result["tables"].get("hit_ratios", {}).items()
     ]
     return format_table(("Trace", "dsm_native", "LRU"), lines) if lines else "Not measured.\n"
 
 
-def format_shared_lines(result: dict, _: dict) -> str:
+def format_shared_lines(result: dict) -> str:
     """Return the measured contention of each call, and the ceiling that it suggests."""
     lines = []
-    for call, row in result["raw"].get("shared_lines", {}).items():
+    for call, row in result["tables"].get("shared_lines", {}).items():
         moved = row["contended"]
         estimate = "No single limit"
         if moved:
@@ -363,17 +336,7 @@ def format_shared_lines(result: dict, _: dict) -> str:
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
-def format_instructions(_: dict, instructions: dict) -> str:
-    """Return the instruction count of each basic call."""
-    counts = instructions.get("each", {})
-    lines = [
-        (label, number(counts[name]["instructions"]) if name in counts else "not measured")
-        for name, label in INSTRUCTION_LABELS.items()
-    ]
-    return format_table(("Call", "Instructions"), lines)
-
-
-BLOCKS: dict[str, Callable[[dict, dict], str]] = {
+BLOCKS: dict[str, Callable[[dict], str]] = {
     "headlines": format_headlines,
     "machine": format_machine,
     "stores": format_stores,
@@ -385,7 +348,6 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "worker_curves": format_worker_curves,
     "comparisons": format_comparisons,
     "missing": format_missing,
-    "targets": format_targets,
     "first_program": partial(format_part, "programs.readme"),
     "saving": partial(format_part, "recovery.saving"),
     "hosts": partial(format_part, "tasks.hosts_batches"),
@@ -393,46 +355,50 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "frozen_options": partial(format_part, "frozen.options"),
     "hit_ratios": format_hit_ratios,
     "shared_lines": format_shared_lines,
-    "instructions": format_instructions,
 }
 
 
-def fill_blocks(text: str, result: dict, instructions: dict) -> str:
+def fill_blocks(text: str, result: dict) -> str:
     """Return the document with every marked block regenerated. An unknown block is an error."""
-    return MARKED_BLOCK.sub(
-        lambda found: found[1] + BLOCKS[found[2]](result, instructions) + found[3], text
-    )
+    return MARKED_BLOCK.sub(lambda found: found[1] + BLOCKS[found[2]](result) + found[3], text)
 
 
-def read_json(path: Path) -> dict:
-    return json.loads(path.read_text()) if path.exists() else {}
+def draw_charts(result: dict) -> None:
+    tables, cpus = result["tables"], result["machine"]["cpus"]
+    if job := tables.get("worker_curves"):
+        plot.draw_workers(job, cpus, RESULTS / "workers.png")
+    if medians := tables.get("costs_us"):
+        plot.draw_costs(medians, cpus, ROOT / COSTS_CHART)
+    if OURS in (latencies := tables.get("latency_us", {})):
+        plot.draw_peers(latencies, RESULTS / "peers.png")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--results", type=Path, default=RESULTS, help="directory of latest.json")
+    parser.add_argument("--run", type=Path, metavar="FOLDER", help="the output of a run")
     parser.add_argument("--print", action="store_true", help="show the blocks, write nothing")
     options = parser.parse_args()
-    path = options.results / "latest.json"
-    if not path.exists():
-        sys.exit(f"{path} does not exist: run `make bench` first")
-    result, instructions = read_results(path), read_json(options.results / "instructions.json")
+    figures, names = read_figures(), find_parts()
+    figures["parts"] = {name: it for name, it in figures["parts"].items() if name in names}
+    if options.run:
+        if not (path := options.run / "latest.json").exists():
+            sys.exit(f"{path} does not exist: run `python -m benches` first")
+        run = read_results(path)
+        if run["quick"] and not options.print:
+            sys.exit("cannot publish a quick run, because its figures mean nothing")
+        figures = merge_run(figures, run)
+    result = collect_parts(figures, "tables")
     if options.print:
         for name, block in BLOCKS.items():
-            print(f"== {name}\n{block(result, instructions)}")
+            print(f"== {name}\n{block(result)}")
         return
-    if result["quick"]:
-        sys.exit("cannot publish a quick run, because its figures mean nothing: run `make bench`")
-    if job := result["raw"].get("worker_curves"):
-        plot.draw_workers(job, result["machine"]["cpus"], ROOT / WORKERS_CHART)
-        print(f"{WORKERS_CHART}: drawn")
-    if medians := result["raw"].get("costs_us"):
-        plot.draw_costs(medians, result["machine"]["cpus"], ROOT / COSTS_CHART)
-        print(f"{COSTS_CHART}: drawn")
+    write_figures(figures)
+    if options.run:
+        draw_charts(result)
     for name in DOCUMENTS:
         path = ROOT / name
         before = path.read_text()
-        after = fill_blocks(before, result, instructions)
+        after = fill_blocks(before, result)
         path.write_text(after)
         print(f"{name}: {'updated' if after != before else 'unchanged'}")
 
