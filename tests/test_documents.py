@@ -29,7 +29,6 @@ from dsm_native.regions.region import DirectRegion
 README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}
 METRIC = ("docs/reference/metrics.md", "Counter")  # there it is the metric, not the named counter
-TARGETS = "benches/targets.md"
 README_LINES_MAX = 220
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 
@@ -221,22 +220,11 @@ def test_the_published_measurements_are_those_of_the_last_run():
     printed = subprocess.check_output(called, text=True, cwd=ROOT)
     published = {
         (page, name): block
-        for page, path in (PAGES | {TARGETS: ROOT / TARGETS}).items()
+        for page, path in PAGES.items()
         for name, block in re.findall(
             r"<!-- figures:(\w+) -->\n(.*?)<!-- /figures -->", path.read_text(), re.S
         )
     }
-    assert {page for page, _ in published} == {"README.md", "docs/performance.md", TARGETS}
+    assert {page for page, _ in published} == {"README.md", "docs/performance.md"}
     for (page, name), block in published.items():
         assert f"== {name}\n{block}\n" in printed, f"{page}: run python -m benches.tools.publish"
-
-
-def test_no_part_of_the_published_results_has_failed(monkeypatch):
-    """Only a release needs one complete run (benches/tools/check_release.py)."""
-    monkeypatch.syspath_prepend(ROOT)
-    from benches.harness.results import read_results
-
-    result = read_results(ROOT / "benches/results/latest.json")
-    assert not result["quick"]
-    assert {name: part["error"] for name, part in result["parts"].items() if part["error"]} == {}
-    assert [row for row in result["comparisons"] if "missing" in row] == []

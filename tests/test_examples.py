@@ -269,9 +269,9 @@ def test_measurements_are_written_by_the_script_and_only_between_its_markers(
         },
     }
     (tmp_path / "latest.json").write_text(json.dumps(result))
-    script = [sys.executable, "-m", "benches.tools.publish", "--results", tmp_path]
+    script = [sys.executable, "-m", "benches.tools.publish", "--run", tmp_path]
     shown = subprocess.check_output([*script, "--print"], text=True, cwd=ROOT)
-    assert "dsm_native 9.9 on a processor" in shown
+    assert "regions.latency on a processor, today" in shown
     assert "| The part `regions.latency` | exited with status 3 |" in shown
     assert "| A call | Ray did not run |" in shown
     assert "| **dsm_native** | 0.12 / 4.6 µs | 0.12 / 4.6 µs |" in shown
