@@ -224,9 +224,14 @@ static inline dsm_status reserve(dsm_call *call, unsigned node, uint32_t stripe,
   unsigned size = size_for(live + more);
   /* The inline table cannot be copied onto itself. */
   if (table->slots && table->size == DSM_TABLE_INLINE && size == DSM_TABLE_INLINE) size++;
-  if (live + more >= dsm_table_capacity(size))
-    return dsm_fail(call, DSM_STORE_FULL, "the stripe's hash table is at its maximum size",
-                    (int)node, stripe, live, dsm_table_capacity(size));
+  if (size + 1 == DSM_TABLE_SIZES) {
+    /* This table cannot grow. The gap between both limits pays for each copy without tombstones. */
+    uint64_t sixteenth = dsm_table_capacity(size) / 16;
+    if (live + more > 14 * sixteenth)
+      return dsm_fail(call, DSM_STORE_FULL, "the stripe's hash table is at its maximum size",
+                      (int)node, stripe, live, 14 * sixteenth);
+    if (table->slots && table->size == size && filled + more <= 15 * sixteenth) return DSM_OK;
+  }
   *moved = true;
   return replace(call, node, stripe, table, size);
 }

@@ -94,8 +94,8 @@ cdef tuple full_text(const dsm_fault *fault, object subject):
     # Return (cause, remedy).
     what = fault.what.decode() if fault.what != NULL else "no space"
     if fault.stripe >= 0:
-        return (f"{what}: {fault.left:,} keys and {subject!r} against {fault.right:,} "
-                f"({location(fault)})", "create the cluster with more stripes")
+        return (f"{what}: cannot add {subject!r} to its {fault.left:,} keys ({location(fault)})",
+                "create the cluster with more stripes")
     limit = limit_text(fault.left, "segment" in what or what == "the store is full")
     if fault.node < 0 and fault.right:
         return (f"{what}: {subject!r} needs {fault.left:,} bytes, but at most {fault.right:,} are "
