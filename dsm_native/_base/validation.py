@@ -33,6 +33,7 @@ SCRUB_BYTES_PER_S = 16 << 20  # per node
 NODES_MAX = 63
 OWN_REGIONS = "\0"  # the prefix of hidden regions
 SAVED_REGIONS = OWN_REGIONS + "+"  # the prefix of the hidden regions that checkpoints include
+EXPIRING = SAVED_REGIONS + "expiring"  # name -> settings of a cache that was opened as a region
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
 LOCK_TIMEOUT_MAX_S = 1e6  # eleven days, which fit the core's 32-bit milliseconds
 

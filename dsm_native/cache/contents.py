@@ -9,19 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from dsm_native._base.validation import SAVED_REGIONS
+from dsm_native._base.validation import EXPIRING, SAVED_REGIONS
 from dsm_native._native.caches.cache import PRESENT, CacheCore
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native.exceptions import UsageError
-from dsm_native.regions.hidden import cached_region
+from dsm_native.regions.hidden import cached_region, expiring_regions
 
 ENTRIES = SAVED_REGIONS + "cache:"  # followed by the name of the cache
 # Followed by the name. It exists for every write-back cache and holds its failed saves.
 FAILURES = SAVED_REGIONS + "marks:"
 # name -> (whether the limit counts entries, limit). `record_setting` adds other keys.
 BOUNDS = SAVED_REGIONS + "bounds"
-EXPIRING = SAVED_REGIONS + "expiring"  # name -> settings of a cache that was opened as a region
 BACKED = SAVED_REGIONS + "backed"  # names of the caches that have a backing store
 RETAINED = SAVED_REGIONS + "retained"  # name -> whether a full store must not evict from the cache
 CLOCK = SAVED_REGIONS + "clock"
@@ -39,11 +38,6 @@ def set_retained(handle: Handle, name: str, retained: bool) -> None:
         cached_region(handle, RETAINED)[name] = retained
 
 
-def expiring_regions(handle: Handle) -> list[str]:
-    """List the regions that were created with `ttl=` or `max_bytes=`."""
-    return sorted(cached_region(handle, EXPIRING)) if EXPIRING in handle.region_numbers() else []
-
-
 def cache_names(handle: Handle) -> list[str]:
     """List all caches, including those that were opened as regions."""
     names = handle.region_names()
@@ -52,7 +46,7 @@ def cache_names(handle: Handle) -> list[str]:
 
 def cache_sizes(handle: Handle) -> dict[str, int]:
     """Count the entries, expired ones included, of each cache that is not listed as a region."""
-    regions = expiring_regions(handle)
+    regions = {*expiring_regions(handle)}
     names = (name for name in cache_names(handle) if name not in regions)
     return {name: len(cached_region(handle, ENTRIES + name)) for name in names}
 

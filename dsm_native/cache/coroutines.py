@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import itertools
 import sys
 import threading
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any
@@ -18,6 +20,7 @@ from weakref import WeakValueDictionary
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import start_in_new_context
+from dsm_native._native import steady_time as time
 from dsm_native.exceptions import LockTimeoutError, UsageError
 
 THREADS = 32  # separate from the loop's executor, which the backing store may need
@@ -27,8 +30,36 @@ PAUSE_MIN_S, PAUSE_MAX_S = (0.25, 4.0) if "t" in sys.abiflags else (0.05, 0.05)
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
 _pool = PerProcess(lambda: ThreadPoolExecutor(THREADS))
-# A loop's unfinished puts of one key, or its deletes. Each of them keeps its set alive.
-_writes: WeakValueDictionary[Hashable, set[Future[int]]] = WeakValueDictionary()
+_tickets = itertools.count()
+
+
+class _Writes:
+    """A loop's unfinished puts of one key, or its deletes. Each of them keeps this object alive."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._tickets: OrderedDict[Future[int], int] = OrderedDict()
+
+    def add(self, write: Future[int], ticket: int) -> None:
+        with self._lock:
+            self._tickets[write] = ticket
+        write.add_done_callback(self.discard)
+
+    def discard(self, write: Future[int]) -> None:
+        with self._lock:
+            self._tickets.pop(write, None)
+
+    def find_newest(self) -> Future[int] | None:
+        with self._lock:
+            return next(reversed(self._tickets), None)
+
+    def find_earlier(self, ticket: int) -> Future[int] | None:
+        with self._lock:
+            write, oldest = next(iter(self._tickets.items()), (None, ticket))
+        return write if oldest < ticket else None
+
+
+_writes: WeakValueDictionary[Hashable, _Writes] = WeakValueDictionary()
 
 
 def _submit(call: Callable[[], Any]) -> Future[Any]:
@@ -49,20 +80,24 @@ async def write_beside(call: Callable[[], int], line: Hashable, deletes: bool, l
         LockTimeoutError: If those writes take more than `limit` seconds. The time in the queue of
             the threads does not count.
     """
-    loop = asyncio.get_running_loop()
-    earlier = [*_writes.get((loop, line, not deletes), ())]
+    loop, ticket = asyncio.get_running_loop(), next(_tickets)
+    others = _writes.get((loop, line, not deletes))
+    newest = others and others.find_newest()  # it usually finishes last, so one wait is enough
 
     def follow() -> int:  # the threads take calls in order, so each earlier one has a thread
-        if earlier and wait(earlier, min(limit, threading.TIMEOUT_MAX)).not_done:
-            raise LockTimeoutError(
-                f"cannot write to a cache within {limit:g} s: an earlier awaited write of the key "
-                "is still waiting for the backing store. Nothing was changed; retry the call"
-            )
+        deadline, earlier = time.monotonic() + min(limit, threading.TIMEOUT_MAX), newest
+        while others and earlier:
+            if wait([earlier], deadline - time.monotonic()).not_done:
+                raise LockTimeoutError(
+                    f"cannot write to a cache within {limit:g} s: an earlier awaited write of the "
+                    "key still waits for the backing store. Nothing was changed; retry the call"
+                )
+            others.discard(earlier)
+            earlier = others.find_earlier(ticket)
         return call()
 
     write: Future[int] = _submit(follow)
-    (writes := _writes.setdefault((loop, line, deletes), set())).add(write)
-    write.add_done_callback(writes.discard)
+    _writes.setdefault((loop, line, deletes), _Writes()).add(write, ticket)
     return await asyncio.wrap_future(write)
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from dsm_native._base.validation import check_count
+from dsm_native._base.validation import EXPIRING, check_count
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
 from dsm_native._native.parsing import Duration, Size
 from dsm_native.cache.cache import Cache
-from dsm_native.cache.contents import BACKED, BOUNDS, ENTRIES, EXPIRING, FAILURES, lookup
+from dsm_native.cache.contents import BACKED, BOUNDS, ENTRIES, FAILURES, lookup
 from dsm_native.cache.settings import (
     CacheSettings,
     SizeLimit,

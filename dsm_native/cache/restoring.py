@@ -16,7 +16,7 @@ import struct
 from collections.abc import Container, Iterator
 from typing import Any, NamedTuple
 
-from dsm_native._base.validation import SAVED_REGIONS
+from dsm_native._base.validation import EXPIRING, SAVED_REGIONS
 from dsm_native._native.caches.cache import PRESENT, UNKNOWN, CacheCore
 from dsm_native._native.checkpoints.checkpoint import is_evictable
 from dsm_native._native.cluster.handle import Handle
@@ -27,7 +27,6 @@ from dsm_native.cache.contents import (
     BOUNDS,
     CLOCK,
     ENTRIES,
-    EXPIRING,
     FAILURES,
     RETAINED,
     Entries,

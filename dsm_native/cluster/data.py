@@ -12,8 +12,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
-from dsm_native._native.cluster.handle import Handle
+from dsm_native._base.validation import OWN_REGIONS, check_level, check_region_name
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import RegionReader
 from dsm_native.cluster.state import ClusterState
@@ -24,6 +23,7 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.nodes.lifetimes import request_nodes
+from dsm_native.regions.hidden import expiring_regions
 from dsm_native.regions.kinds import open_region
 from dsm_native.regions.region import DirectRegion, Region
 from dsm_native.regions.transaction import RETRIES, Result, Transaction
@@ -36,15 +36,6 @@ if TYPE_CHECKING:
     from dsm_native.health.links import Links
     from dsm_native.regions.clock import Clock
     from dsm_native.regions.sessions import Session
-
-
-def expiring_regions(handle: Handle) -> list[str]:
-    """List the regions with `ttl` or `max_bytes`. Imports the cache modules only if needed."""
-    if not any(name.startswith(SAVED_REGIONS) for name in handle.region_names()):
-        return []
-    from dsm_native.cache import contents
-
-    return contents.expiring_regions(handle)
 
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -367,7 +358,7 @@ class Data(ClusterState):
     @property
     def regions(self) -> list[str]:
         """The names of the regions in order of creation, with expiring regions last."""
-        names = self._handle.region_names() + expiring_regions(self._handle)
+        names = self._handle.region_names() + sorted(expiring_regions(self._handle))
         return [name for name in names if not name.startswith(OWN_REGIONS)]
 
     def __getitem__(self, key: Any) -> Any:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
+from dsm_native._base.validation import EXPIRING
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native.exceptions import KeyNotFoundError
@@ -29,3 +31,8 @@ def versioned(region: RegionCore, key: Any, absent: Any = None) -> tuple[Any, in
         return region.get_versioned(key)
     except KeyNotFoundError:
         return absent, 0
+
+
+def expiring_regions(handle: Handle) -> Collection[str]:
+    """Return the names of the regions that were created with `ttl=` or `max_bytes=`."""
+    return cached_region(handle, EXPIRING) if EXPIRING in handle.region_numbers() else ()
