@@ -5,4 +5,6 @@ release, a text in it, and its replacement. It may also change a page's output, 
 in `tests/test_examples.py`. Empty the table when you record a release.
 """
 
-STEPS: list[tuple[str, str, str]] = []
+STEPS = [
+    ("docs/reference/pool.md", "dsm_native.multiprocessing", "dsm_native.mp"),
+]

@@ -1,4 +1,4 @@
-"""`make help` lists the main targets, and the developer's guide names the others."""
+"""`make help` or the guide names each target, and the targets select existing tests."""
 
 from __future__ import annotations
 
@@ -18,3 +18,12 @@ def test_help_or_the_guide_or_ci_names_every_target():
     text = "".join((ROOT / path).read_text() for path in ("docs/development.md", ".ci/run"))
     commands = " ".join(re.findall(r"\bmake ([\w -]+)", text))
     assert targets - listed - set(commands.split()) == set()
+
+
+def test_every_test_file_that_a_target_selects_exists():
+    """Some of those targets run only before a release."""
+    text = "".join((ROOT / path).read_text() for path in ("Makefile", ".ci/run", ".ci/packages"))
+    patterns = re.findall(r"[\w/]+/(?:test|suite)_[\w{},]+\.py", text)
+    paths = subprocess.check_output(["bash", "-c", f"echo {' '.join(patterns)}"], text=True).split()
+    assert len(paths) > 40
+    assert [it for it in paths if not (ROOT / "tests" / it.removeprefix("tests/")).exists()] == []
