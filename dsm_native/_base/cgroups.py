@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
@@ -12,7 +11,9 @@ MOUNT = "/sys/fs/cgroup"
 
 def processors() -> int:
     """Return the number of CPUs that this process may use under its affinity and cgroup quota."""
-    allowed = len(os.sched_getaffinity(0))
+    from dsm_native._base.openmp_binding import find_cpus  # the build runs this file alone
+
+    allowed = len(find_cpus())
     return min(allowed, cpu_quota() or allowed)
 
 

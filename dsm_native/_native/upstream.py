@@ -454,18 +454,20 @@ def remove_joblib_files(manager: Any) -> None:
     manager._clean_temporary_resources(force=True)
 
 
-def read_loguru_settings() -> tuple[float, dict[str, Any], list[Any]] | None:
-    """Return loguru's lowest level, its levels and its enabled modules, or None without loguru."""
+def read_loguru_settings() -> tuple[dict[int, str], float, dict[str, Any], list[Any]] | None:
+    """Return loguru's sink names by number, lowest level, levels and enabled modules, or None."""
     if not has_all("loguru:"):
         return None
     core = sys.modules["loguru"].logger._core
-    return core.min_level, core.levels, core.activation_list
+    names = {number: getattr(sink, "_name", "") for number, sink in core.handlers.items()}
+    return names, core.min_level, core.levels, core.activation_list
 
 
-def detach_loguru_sinks() -> Any:
-    """Remove all sinks without stopping them, which would compress or delete their files."""
+def detach_loguru_sinks(numbers: list[int]) -> Any:
+    """Remove and return sinks without stopping them, which would compress or delete their files."""
     core = sys.modules["loguru"].logger._core
-    sinks, core.handlers = core.handlers, {}
+    sinks = core.handlers
+    core.handlers = {number: sink for number, sink in sinks.items() if number not in numbers}
     return sinks
 
 

@@ -35,7 +35,8 @@ from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import check_buffersize
 from dsm_native.mp.supervisor import Place, Supervisor
-from dsm_native.mp.worker import Program, check_threads, count_default_workers
+from dsm_native.mp.worker import Program
+from dsm_native.mp.worker_threads import WorkerThreads
 
 if TYPE_CHECKING:
     from typing import TypeVar
@@ -278,7 +279,8 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             and the last attempt fails with `TaskTimeoutError`.
         memory_limit: Bytes that calls may allocate in one worker before they get `MemoryError`.
         threads_per_worker: The threads of BLAS, OpenMP, PyTorch and similar libraries in each
-            worker. The default number of workers is then the usable CPUs divided by this.
+            worker. By default, the workers share the CPUs. With this option, the default number of
+            workers is the usable CPUs divided by it.
         replace_workers: If False, any death of a worker breaks the executor, as in the standard
             library. Nothing is then retried.
 
@@ -305,9 +307,9 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
     ) -> None:
         if replace_workers not in (True, False):
             raise TypeError(f"replace_workers must be True or False, not {replace_workers!r}")
-        threads = check_threads(threads_per_worker)
+        threads = WorkerThreads(threads_per_worker)
         if max_workers is None:
-            max_workers = count_default_workers(threads)
+            max_workers = threads.count_workers()
         if max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         context: Any = mp_context

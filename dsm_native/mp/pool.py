@@ -27,7 +27,8 @@ from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import BoundedIterator, check_buffersize
 from dsm_native.mp.supervisor import Supervisor
-from dsm_native.mp.worker import Program, check_threads, count_default_workers
+from dsm_native.mp.worker import Program
+from dsm_native.mp.worker_threads import WorkerThreads
 
 if TYPE_CHECKING:
     from multiprocessing.pool import ApplyResult as ApplyResult
@@ -97,7 +98,8 @@ class Pool(standard.Pool, Diagnosis):
             and the last attempt fails with `TaskTimeoutError`.
         memory_limit: Bytes that calls may allocate in one worker before they get `MemoryError`.
         threads_per_worker: The threads of BLAS, OpenMP, PyTorch and similar libraries in each
-            worker. The default number of workers is then the usable CPUs divided by this.
+            worker. By default, the workers share the CPUs. With this option, the default number of
+            workers is the usable CPUs divided by it.
 
     Raises:
         ValueError: If a count or limit is out of range.
@@ -120,9 +122,9 @@ class Pool(standard.Pool, Diagnosis):
         self._pool: list[Any] = []
         self._state: str = standard.INIT
         self._ctx = context or multiprocessing.get_context()
-        threads = check_threads(threads_per_worker)
+        threads = WorkerThreads(threads_per_worker)
         if processes is None:
-            processes = count_default_workers(threads)
+            processes = threads.count_workers()
         if processes < 1:
             raise ValueError("Number of processes must be at least 1")
         if maxtasksperchild is not None and not (

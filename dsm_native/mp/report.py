@@ -9,7 +9,6 @@ from dsm_native.mp.stacks import describe_call
 
 _BAR_COLUMNS = 24
 _BAR_SYMBOLS = {"starting": "+", "running": "#", "moving": "=", "waiting": "."}
-_COMPETITION = "The workers' native threads compete for the CPUs. Pass threads_per_worker=1."
 
 
 @dataclass(frozen=True)
@@ -68,8 +67,8 @@ class PoolReport:
         bytes_received: The size of the serialized results.
         slowest: The finished chunk that ran longest, if any.
         workers: The times of each worker.
-        threads_compete: Whether the workers' busy native threads have outnumbered the CPUs for
-            seconds. `threads_per_worker=1` prevents that.
+        threads_per_worker: The most threads that each worker's numeric libraries got at its start,
+            or None if the pool has left them alone.
     """
 
     calls: int
@@ -80,7 +79,7 @@ class PoolReport:
     bytes_received: int
     slowest: ChunkReport | None
     workers: tuple[WorkerReport, ...]
-    threads_compete: bool = False
+    threads_per_worker: int | None = None
 
     def __str__(self) -> str:
         titles = "".join(f"{symbol} {name}".rjust(12) for name, symbol in _BAR_SYMBOLS.items())
@@ -92,7 +91,7 @@ class PoolReport:
                 f"slowest chunk: {self.slowest or 'none has finished'}",
                 f"{'worker':<7}{'calls':>11}{titles}{'CPU':>12}",
                 *map(_format_row, self.workers),
-                *[_COMPETITION] * self.threads_compete,
+                f"threads per worker: {self.threads_per_worker or 'not limited by the pool'}",
             ]
         )
 
@@ -116,9 +115,7 @@ def _format_size(size: int) -> str:
     return f"{size} B"
 
 
-def measure_pool(
-    queue: OwnerEnd, pids: list[int], deaths: int, threads_compete: bool
-) -> PoolReport:
+def measure_pool(queue: OwnerEnd, pids: list[int], deaths: int, threads: int | None) -> PoolReport:
     """Read the counters of a queue, and the gauges of the workers that have these pids."""
     workers, slowest = [], None
     for index, pid in enumerate(pids):
@@ -133,4 +130,4 @@ def measure_pool(
         slowest = ChunkReport(function, items, queue.slowest_ns / 1e9)
     counts = sum(worker.calls for worker in workers), queue.chunks, deaths, queue.retried
     sizes = queue.bytes_sent, queue.bytes_received
-    return PoolReport(*counts, *sizes, slowest, tuple(workers), threads_compete)
+    return PoolReport(*counts, *sizes, slowest, tuple(workers), threads)

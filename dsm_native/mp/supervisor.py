@@ -30,12 +30,10 @@ from dsm_native.mp.worker import Program
 
 if TYPE_CHECKING:
     from dsm_native.mp.report import PoolReport
-    from dsm_native.mp.thread_watch import ThreadWatch
     from dsm_native.nodes.restart import Restarts
 
 RESULT_FILES_MAX = 8  # more workers share files, at the cost of taking turns to write
 POLL_SECONDS = 0.5  # a worker's own child can keep its sentinel open
-UNWATCHED_POLLS = 1  # with work, before the workers' threads are checked
 EXIT_SECONDS = 0.05  # for an idle worker to flush its output before it is terminated
 RESTART_SECONDS = 1.0  # between the starts of a worker that keeps failing
 STUCK_SECONDS = 10.0  # that a starting replacement may sleep while `join` and calls wait for it
@@ -95,8 +93,6 @@ class Supervisor:
         self._is_stopped = self._is_joining = False
         self._deaths = DeathLog()
         self._longest_start = 0.0
-        self._busy_polls = 0
-        self._thread_watch: ThreadWatch | None = None
 
     def _locate(self, index: int) -> tuple[Descriptor, int]:
         part, file = divmod(index, len(self._results))
@@ -137,10 +133,7 @@ class Supervisor:
             place.sleep_clock = SleepClock()
             place.gauge.record_start()
             with resetting_forked_buffers() if is_background else nullcontext():
-                if self._program.threads is None:
-                    process.start()
-                else:
-                    self._program.threads.start_worker(process)
+                self._program.start_worker(process, self._count)
             place.pid, place.process = process.pid, process
             self.processes.append(process)
 
@@ -152,8 +145,7 @@ class Supervisor:
         self.queue.check_process()
         self._record_cpu_times()
         pids = [place.pid for place in self.places]
-        threads_compete = self._thread_watch is not None and self._thread_watch.threads_compete
-        return measure_pool(self.queue, pids, self._deaths.count, threads_compete)
+        return measure_pool(self.queue, pids, self._deaths.count, self._program.threads.count)
 
     def _record_cpu_times(self) -> None:
         # A worker records its own only between calls, and may be killed during a long one.
@@ -258,22 +250,9 @@ class Supervisor:
             for sentinel, place in running.items():
                 if sentinel in readable or (polls and place.process.exitcode is not None):
                     self._reap(place)
-            if polls and self.queue.jobs and not self._is_stopped:
-                self._check_threads()
+        self._program.close()
         self._free_files()
         self._deaths.flush(is_final=True)
-
-    def _check_threads(self) -> None:
-        self._busy_polls += 1
-        if self._busy_polls <= UNWATCHED_POLLS:
-            return
-        with suppress(OSError, ImportError, MemoryError):  # a warning is not worth the watcher
-            if self._thread_watch is None:
-                with importing:
-                    from dsm_native.mp.thread_watch import ThreadWatch
-
-                self._thread_watch = ThreadWatch(self._program.threads is not None)
-            self._thread_watch.check({one.pid: one.gauge for one in self.places if one.process})
 
     def _start_due_workers(self) -> float:
         """Return the seconds until the next start."""

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import os
+import multiprocessing
 import sys
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import WorkerEnd
 from dsm_native._native.tasks.spool import Spool
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.errors import PoolErrors
-
-if TYPE_CHECKING:
-    from dsm_native.mp.worker_threads import WorkerThreads
+from dsm_native.mp.worker_threads import WorkerThreads
+from dsm_native.nodes.worker_defaults import NO_DEFAULTS, Defaults, WorkerState
 
 
 class Program:
@@ -26,12 +25,30 @@ class Program:
         initializer: Callable[..., object] | None,
         initargs: Iterable[Any],
         max_calls: int | None,
-        threads: WorkerThreads | None,
+        threads: WorkerThreads,
         **limits: Any,
     ) -> None:
         self.errors, self.max_calls, self.threads = errors, max_calls, threads
         self.initializer, self.initargs = initializer, initargs
         self.retries, self.task_timeout, self.memory_limit = _check_limits(**limits)
+        self._defaults, self._description = Defaults(), NO_DEFAULTS
+        self._starts = 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_defaults": None}
+
+    def start_worker(self, process: Any, workers: int) -> None:
+        """Start one of that many processes, whose target is `run`. Starts must not overlap."""
+        method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
+        self._description = self._defaults.describe(for_forks=method == "fork")
+        self._starts += 1
+        self.threads.start_worker(process, method, workers)
+        if method != "fork" or self._starts >= workers:  # the first forks copy no thread
+            self._defaults.serve()
+
+    def close(self) -> None:
+        """Handle the last log records of the workers, which have exited."""
+        self._defaults.close()
 
     def run(
         self, calls: Descriptor, place: tuple[int, int, int], results: Descriptor, start: int
@@ -47,16 +64,24 @@ class Program:
 
     def _serve(self, end: WorkerEnd) -> None:
         end.watch_signals()
-        if self.threads is not None:
-            self.threads.apply()
-        if self.initializer is not None:
+        self.threads.apply()
+        state = WorkerState(self._starts)
+        state.adopt(self._description)
+        if self.initializer is None:
+            state.finish_setup()
+        else:
             try:
-                self.initializer(*self.initargs)
+                state.initialize(self._initialize)
             except BaseException as error:
                 self.errors.report_initializer(error)
                 return
             end.watch_signals()
         end.serve(self.max_calls)
+
+    def _initialize(self, prepare: Callable[[], None]) -> None:
+        assert self.initializer is not None
+        prepare()
+        self.initializer(*self.initargs)
 
     def run_without_inherited_greenlets(self, *args: Any, **kwargs: Any) -> None:
         """Call `run` with a new event loop, so that a waiting call cannot resume the program."""
@@ -79,22 +104,6 @@ class Program:
                 end.start_clock()  # pickling the result has its own time
 
         return call
-
-
-def check_threads(threads_per_worker: Any) -> WorkerThreads | None:
-    """Return the setting for that option, or None without it."""
-    if threads_per_worker is None:
-        return None
-    from dsm_native.mp.worker_threads import WorkerThreads
-
-    return WorkerThreads(threads_per_worker)
-
-
-def count_default_workers(threads: WorkerThreads | None) -> int:
-    """Return the size of a pool for which the program gives none."""
-    if threads is not None:
-        return threads.count_workers()
-    return getattr(os, "process_cpu_count", os.cpu_count)() or 1
 
 
 def _check_limits(

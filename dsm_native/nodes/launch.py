@@ -12,11 +12,12 @@ from functools import cache
 from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base import openmp_binding
 from dsm_native._base.startup import FIRST_DIRECTORY
 from dsm_native._base.threads import green, importing, sleep
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native.nodes.thread_limits import NUMBA, THREADS, compute_share
+from dsm_native.nodes.thread_limits import build_environment
 from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:
@@ -136,12 +137,11 @@ def command() -> list[str]:
 def environment(cluster: str, nodes: int, threads: int | None = None) -> dict[str, str]:
     """Return a node's environment: this process's own, with `sys.path` as PYTHONPATH.
 
-    Numeric libraries use `threads`, or else their own variables, or else their share of the CPUs.
+    Numeric libraries use `threads`, or else the user's variables, or else their share of the CPUs.
     """
     return {
-        **dict.fromkeys([*THREADS, NUMBA], str(compute_share(nodes))),
-        **os.environ,
-        **({} if threads is None else dict.fromkeys([*THREADS, NUMBA], str(threads))),
+        **build_environment(nodes, threads),
+        **openmp_binding.describe_for_node(),
         "PYTHONPATH": python_path(module_path()),
         import_guard.WITHIN: ":".join([*import_guard.enclosing(), cluster]),
     }

@@ -13,6 +13,7 @@ from processes import environment, run
 import dsm_native as dsm
 from dsm_native._base import cgroups, validation
 from dsm_native.nodes.preparation import current_environment
+from dsm_native.nodes.thread_limits import THREADS
 
 # Each line shows the state of a spawned child and of a node, which must be equal.
 LOOKING = """
@@ -120,11 +121,14 @@ def test_numeric_libraries_share_the_cpus(name, monkeypatch):
     def threads(_):
         return [os.environ.get(f"{library}_NUM_THREADS") for library in ("OMP", "OPENBLAS")]
 
-    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "3")  # an explicit setting is respected
+    for variable in THREADS:
+        monkeypatch.delenv(variable, raising=False)
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
         share = str(max(1, validation.processors() // 2))
-        assert cluster.map(threads, range(2)) == [[share, "3"]] * 2
+        assert cluster.map(threads, range(2)) == [[share, share]] * 2
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")  # OpenBLAS obeys it only without its own variable
+    with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
+        assert cluster.map(threads, range(2)) == [["3", None]] * 2
     with dsm.Cluster(nodes=1, name=name, stripes=64, threads_per_node=2) as cluster:
         assert cluster.map(threads, range(1)) == [["2", "2"]]
     with dsm.open(name, stripes=64, threads_per_node=5) as cluster:
