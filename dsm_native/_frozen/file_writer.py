@@ -13,7 +13,6 @@ from typing import Any
 from dsm_native._frozen.api import freeze_for
 from dsm_native._frozen.build_files import BuildFile
 from dsm_native._frozen.build_options import BuildOptions
-from dsm_native._frozen.copies import has_transformers, import_warnings
 from dsm_native._frozen.definitions import find_definitions
 from dsm_native._frozen.drafts import Draft
 from dsm_native._frozen.file_format import FORMAT, HEADER, HEADER_BYTES, MAGIC, hash_file
@@ -136,8 +135,6 @@ class Contents:
 
     def finish(self, origin: dict[str, Any]) -> None:
         """Write the other sections, a manifest that includes `origin`, and the header."""
-        if has_transformers():
-            import_warnings().warn_of_whole_model("the frozen file", self.list_globals())
         manifest = {
             "image": (_IMAGE_OFFSET, len(self._image), None),
             "pickle": None if self._pickle is None else self._append(self._pickle, True),

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base import ending
 from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, importing
-from dsm_native._native import open_items, upstream
+from dsm_native._native import open_items
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import Reader, watching
@@ -382,8 +382,6 @@ class TaskRunner:
                     deferred.clear()
                 elif not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
                     self._suspend_caches()
-                    if reimported := upstream.find_imported("dsm_native.arrays.reimported"):
-                        reimported.check_function()
                     garbage.collect_when_idle()
                     garbage.collect_overdue(self._forget_exited_senders)
             except KeyboardInterrupt:

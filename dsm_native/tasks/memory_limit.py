@@ -3,6 +3,7 @@
 The soft RLIMIT_DATA is lowered while such a task runs, and restored before its outcome is encoded.
 The ceiling is relative to the worker's current size, so memory that a fork inherited or that
 another executor uses does not count. Memory that the executor's earlier tasks left behind does.
+Copy-on-write mappings of shared data never count (data_limit.pyx).
 
 The kernel's limit applies to the whole process. When nested tasks run in several threads, the
 limit of the task that started last is in force, because the others are waiting.
@@ -18,10 +19,10 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from dsm_native._native.data_limit import CEILING_MARK, count_exempt_bytes
 from dsm_native.tasks.process_size import occupy_reserve, read_sizes
 
 EXECUTORS_MAX = 256  # whose usage a worker remembers
-_MARK = 0xD5D  # every ceiling ends in this page offset, which `ulimit` cannot produce
 
 _ceilings: dict[object, int | None] = {}  # by running task, in the order of their starts
 _unlimited: list[tuple[int, int]] = []  # the limits to restore, while a ceiling is in force
@@ -72,7 +73,7 @@ def _usage_of(_executor_id: bytes) -> _Usage:
 def _private_bytes() -> int:
     with _lock:
         unused = occupy_reserve(_reserve.copy())
-        return read_sizes()[0] - unused
+        return read_sizes()[0] - unused - count_exempt_bytes()
 
 
 class Limited:
@@ -130,8 +131,8 @@ def _apply(ceiling: int | None) -> None:
     if not _unlimited:
         _unlimited.append(resource.getrlimit(resource.RLIMIT_DATA))
     soft, hard = _unlimited[0]
-    ceiling += occupy_reserve(_reserve)
-    ceiling += _MARK - ceiling % mmap.PAGESIZE
+    ceiling += occupy_reserve(_reserve) + count_exempt_bytes()
+    ceiling += CEILING_MARK - ceiling % mmap.PAGESIZE
     if soft != resource.RLIM_INFINITY:
         ceiling = min(ceiling, soft)
     resource.setrlimit(resource.RLIMIT_DATA, (ceiling, hard))
@@ -142,5 +143,5 @@ def drop_inherited_ceiling() -> None:
     _ceilings.clear()
     _apply(None)
     soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
-    if soft % mmap.PAGESIZE == _MARK:
+    if soft % mmap.PAGESIZE == CEILING_MARK:
         resource.setrlimit(resource.RLIMIT_DATA, (hard, hard))
