@@ -1,6 +1,6 @@
 """Maps the keys of managed dictionaries to addresses, which a region accepts within its keys.
 
-Equal keys have equal addresses, unless their type defines an equality that is unknown here.
+Equal keys have equal addresses. A key whose class defines an unknown equality is refused.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import pickle
 import sys
 from typing import Any
 
-from dsm_native._base.log import warn
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native.exceptions import KeyTypeError
 
@@ -27,30 +26,61 @@ def address_of(key: Any) -> Any:
 
     Raises:
         TypeError: If the key is not hashable.
+        KeyTypeError: If an equal key could get another address.
     """
     if type(key) in (str, int, bytes) or _is_region_key(key):
         return key
     hash(key)
+    owner = next(base for base in type(key).__mro__ if "__eq__" in vars(base))
+    if (compared := _list_compared(key, owner)) is not None:
+        module = type(key).__module__.replace("__mp_main__", "__main__")
+        try:
+            return ("\0record", module, type(key).__qualname__, *map(address_of, compared))
+        except TypeError as error:  # a custom hash allows unhashable fields
+            raise _build_refusal(key, "one of its fields cannot be a key") from error
+    package = str(getattr(owner.__eq__, "__objclass__", owner).__module__).partition(".")[0]
+    if package not in sys.stdlib_module_names and package not in ("numpy", "dsm_native"):
+        raise _build_refusal(key, f"the manager cannot call {owner.__qualname__}.__eq__")
     if isinstance(key, tuple):
         return tuple(map(address_of, key))
     if isinstance(key, frozenset) or is_set_view(key):  # equal sets can differ in their order
         return ("\0set", *sorted(encoded_key((address_of(item),)) for item in key))
     if isinstance(key, FROZEN_DICT):
         return ("\0dict", *sorted(encoded_key(address_of(item)) for item in key.items()))
-    _warn_of_own_equality(type(key))
-    if getattr(vars(type(key)).get("__dataclass_params__"), "eq", False):
-        compared = [getattr(key, one.name) for one in dataclasses.fields(key) if one.compare]
-        module = type(key).__module__.replace("__mp_main__", "__main__")
-        with contextlib.suppress(TypeError):  # a custom hash allows unhashable fields
-            return ("\0record", module, type(key).__qualname__, *map(address_of, compared))
+    if (number := _address_of_number(key)) is not None:
+        return number
+    return _address_of_standard(key) or ("\0pickled", _pickle_by_content(key))
+
+
+def _address_of_standard(key: Any) -> Any:
+    """Return the address of a standard type whose equal values differ in their pickles, or None."""
     if _is_instance(key, "pathlib", "PurePosixPath"):
         return ("\0path", bytes(key))
-    is_decimal = _is_instance(key, "decimal", "Decimal")
-    if _is_instance(key, "fractions", "Fraction") or (
-        is_decimal and key.is_finite() and abs(key.adjusted()) < EXPONENT_MAX
-    ):
-        return _address_of_ratio(*key.as_integer_ratio())
-    return ("\0pickled", _pickle_by_content(key))
+    if _is_instance(key, "pathlib", "PureWindowsPath"):
+        return ("\0windows", str(key).lower())
+    if isinstance(key, range):
+        return ("\0range", *map(address_of, (*key[:2], *key[-1:])))
+    if _is_instance(key, "datetime", "time"):
+        span = sys.modules["datetime"].timedelta
+        clock = span(0, key.second, key.microsecond, minutes=key.minute, hours=key.hour)
+        return ("\0time", key.utcoffset() is None, clock - (key.utcoffset() or span()))
+    return None
+
+
+def _address_of_number(key: Any) -> Any:
+    """Return the address of a complex number, a fraction or a decimal, or None for other keys."""
+    if isinstance(key, complex):
+        real = address_of(key.real)
+        return ("\0complex", real, address_of(key.imag)) if key.imag else real
+    if _is_instance(key, "decimal", "Decimal") and not key.is_nan():
+        if key.is_infinite() or not key:
+            return float(key)
+        if abs(key.adjusted()) >= EXPONENT_MAX:
+            digits = bytes(key.as_tuple().digits).rstrip(b"\0")
+            return ("\0decimal", key.is_signed(), digits, key.adjusted())
+    elif not _is_instance(key, "fractions", "Fraction"):
+        return None
+    return _address_of_ratio(*key.as_integer_ratio())
 
 
 def is_set_view(key: Any) -> bool:
@@ -58,18 +88,24 @@ def is_set_view(key: Any) -> bool:
     return _is_instance(key, "dsm_native._native.frozen.frozen", "FrozenSet")
 
 
-def _warn_of_own_equality(kind: type) -> None:
-    """Report an `__eq__` that the program has written. Generated ones compare the fields."""
-    code = getattr(kind.__eq__, "__code__", None)
-    if code is None or not code.co_qualname.endswith(".__eq__") or "_create_fn" in code.co_qualname:
-        return
-    if str(kind.__eq__.__module__).partition(".")[0] not in sys.stdlib_module_names:
-        warn(
-            "a managed dict or set matches keys of class %s by their contents, and not by their "
-            "__eq__; use a tuple of the compared attributes as the key",
-            kind.__qualname__,
-            once=("equality of keys", kind.__qualname__),
-        )
+def _list_compared(key: Any, owner: type) -> list[Any] | None:
+    """Return the values that an `__eq__` of dataclasses or attrs compares, or None for others."""
+    code = getattr(owner.__eq__, "__code__", None)
+    if code is None or not code.co_filename.startswith("<"):  # generated code has no file
+        return None
+    if code.co_filename.startswith("<attrs generated"):
+        fields = [one for one in vars(owner)["__attrs_attrs__"] if one.eq]
+        return [(one.eq_key or (lambda same: same))(getattr(key, one.name)) for one in fields]
+    if dataclasses.is_dataclass(owner) and "_create_fn" in code.co_qualname:
+        return [getattr(key, one.name) for one in dataclasses.fields(owner) if one.compare]
+    return None
+
+
+def _build_refusal(key: Any, cause: str) -> KeyTypeError:
+    return KeyTypeError(
+        f"cannot use a {type(key).__qualname__} as a key of a managed dict or set: {cause}, so "
+        "equal keys could get separate entries; use a string or a tuple of the compared attributes"
+    )
 
 
 def _is_region_key(key: Any) -> bool:

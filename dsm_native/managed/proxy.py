@@ -13,7 +13,6 @@ from collections.abc import Callable
 from posix import urandom
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native.attached import keep, reattach
@@ -67,13 +66,6 @@ class Proxy:
         return transact(self._region, change, 1 << 30, None)
 
     def __copy__(self) -> Any:
-        # Libraries write to such a copy of any mutable container, as PyTorch's collation does.
-        warn(
-            "copy.copy() of a %s gives another proxy, whose changes reach the original; use "
-            "copy.deepcopy() for a private copy",
-            type(self).__name__,
-            once="copied proxy",
-        )
         rebuild, arguments = self.__reduce__()
         return rebuild(*arguments)
 

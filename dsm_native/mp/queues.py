@@ -12,7 +12,7 @@ from multiprocessing import queues as standard
 from multiprocessing.queues import SimpleQueue
 from typing import Any
 
-from dsm_native._base.log import warn
+from dsm_native import exceptions
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native.primitives.fifo import Fifo, open_event
 from dsm_native._native.tasks.spool import open_memory_file
@@ -151,6 +151,7 @@ class JoinableQueue(Queue, standard.JoinableQueue):  # type: ignore[type-arg]
     def _attach(self, fifo: Fifo) -> None:
         super()._attach(fifo)
         self._consumer = PerProcess(lambda: _Consumer(fifo))
+        self._reported_losses = 0
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
         """Remove and return the oldest item, as `Queue.get` does. `task_done` must follow."""
@@ -168,12 +169,19 @@ class JoinableQueue(Queue, standard.JoinableQueue):  # type: ignore[type-arg]
             raise ValueError("task_done() called too many times")
 
     def join(self) -> None:
-        """Wait until each item has been processed, or was lost with a killed consumer."""
-        if lost := self._fifo.join():
-            warn(
-                "JoinableQueue.join() stopped waiting for %d item(s) whose consumer was killed "
-                "before task_done(); use a Pool to have such work repeated",
-                lost,
+        """Wait until each item has been processed.
+
+        Raises:
+            WorkerLostError: If a consumer was killed before `task_done`, once all other items are
+                done. Each process gets this error once for each loss.
+        """
+        reported, lost = self._reported_losses, self._fifo.join()
+        self._reported_losses = lost
+        if lost > reported:
+            raise exceptions.WorkerLostError(
+                f"cannot join the queue: {lost - reported} item(s) were lost, because a consumer "
+                "was killed before task_done(); all others are done. Put the missing work again, "
+                "or use a Pool with retries="
             )
 
 

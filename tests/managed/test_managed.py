@@ -426,16 +426,10 @@ def test_numpy_scalars_and_nan_are_keys_beside_tuples(manager):
 
 
 class Column:
-    """Compared by name alone, so that equal columns can have different pickles."""
+    """Has no `__eq__`, and a copy can have another pickle."""
 
     def __init__(self, name, order, has_cycle=False):
         self.name, self.order, self.table = name, order, [self] if has_cycle else []
-
-    def __eq__(self, other):
-        return isinstance(other, Column) and self.name == other.name
-
-    def __hash__(self):
-        return 1
 
 
 @pytest.mark.parametrize("has_cycle", [False, True])

@@ -7,8 +7,7 @@ lists, and compare only the built-in class of an error.
 import sys
 
 DEFINITIONS = """
-import array, copy, fractions, logging, queue
-logging.getLogger("dsm_native").addFilter(lambda record: record.args != ("Cell",))  # its __eq__
+import array, copy, fractions, queue
 class Cell:
     def __init__(self, number): self.number = number
     def __eq__(self, other): return type(other) is Cell and self.number == other.number
@@ -44,12 +43,12 @@ def evaluate(call, proxies):
 """
 KEYS = [
     "0", "1", "1.0", "True", "'a'", "b'a'", "b'\\x80'", "None", "2.5", "(1, 'a')", "(1.0, 'a')",
-    "2**70", "frozenset([1])", "Cell(1)", "Color.RED", "pathlib.Path('a')", "Pair(1, 'a')",
+    "2**70", "frozenset([1])", "1j", "Color.RED", "pathlib.Path('a')", "Pair(1, 'a')",
     "fractions.Fraction(5, 2)", "datetime.date(2020, 1, 1)",
 ]  # fmt: skip
 VALUES = [
     *KEYS, "2**62", "'é' * 100", "'x' * 70_000", "b'\\x80' * 300", "b''", "[1, [2]]", "{'n': 1}",
-    "Box([1])", "Handle(3)", "[Handle(4)]", "bytearray(2)", "range(3)", "len",
+    "Box([1])", "Cell(1)", "Handle(3)", "[Handle(4)]", "bytearray(2)", "range(3)", "len",
 ]  # fmt: skip
 ANY_VALUES = [*VALUES, "cycle(1)", "np().arange(9000)", "np().ones((3, 2)).T", "Unpicklable()"]
 ANY_VALUES += ["[np().ones((90, 70)).T, bytes(70_000)]", "(Handle(1), np().arange(9000))"]

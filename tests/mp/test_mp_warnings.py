@@ -22,20 +22,6 @@ def test_dropped_managers_cause_no_warning():
     assert read_log("[mp.Manager().list().clear() for _ in range(6)]") == ""
 
 
-def test_child_that_polls_a_manager_and_delays_the_exit_warns():
-    source = """
-from dsm_native._base import log
-from dsm_native.managed.owned import owner
-owner.ABANDONED_WAIT_S = 0
-def poll():
-    while "abandoned manager" not in log._reported:
-        stop.wait(0.01)
-stop = mp.Manager().Event()
-mp.Process(target=poll).start()
-"""
-    assert read_log(source).count("waiting to exit") == 1
-
-
 def test_absent_private_members_of_queues_and_managers_are_explained():
     with mp.Manager() as manager:
         owners = {"_writer": mp.Queue(), "_process": manager, "_token": manager.dict()}
@@ -44,22 +30,9 @@ def test_absent_private_members_of_queues_and_managers_are_explained():
                 getattr(owner, name)
 
 
-@pytest.mark.parametrize(("body", "warns"), [("pass", 0), ("def __eq__(a, b): return True", 1)])
-def test_key_with_its_own_equality_warns(body, warns):
-    source = f"""
-import dataclasses, fractions
-@dataclasses.dataclass(frozen=True)
-class Page:
-    depth: int
-    {body}
-mp.Manager().set([Page(1), Page(2), fractions.Fraction(1, 3)])
-"""
-    assert read_log(source).count("__eq__") == warns
-
-
-def test_shallow_copy_of_a_proxy_shares_the_object_and_warns():
+def test_shallow_copy_of_a_proxy_shares_the_object():
     source = "import copy; items = mp.Manager().list(); copy.copy(items).append(1); assert items"
-    assert "another proxy" in read_log(source)
+    assert read_log(source) == ""
 
 
 @pytest.mark.parametrize("stream", ["stderr", "stdout"])

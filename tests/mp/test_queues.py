@@ -14,6 +14,7 @@ import signal
 import threading
 import time
 import weakref
+from concurrent import futures
 from multiprocessing.connection import wait
 from pathlib import Path
 from queue import Empty, Full
@@ -23,7 +24,7 @@ import pytest
 from campaigns import SAMPLED
 from processes import TIMEOUT_S, eventually, run
 
-from dsm_native import mp
+from dsm_native import WorkerLostError, mp
 
 SEED = int(os.environ.get("DSM_SEED", "46"))
 KILLS = 2000 if os.environ.get("DSM_LONG") else 40
@@ -240,7 +241,7 @@ def start_join(queue):
     return joiner
 
 
-def test_join_waits_for_live_consumers_but_not_for_killed_ones(caplog):
+def test_every_joiner_raises_for_lost_items_once_the_others_are_done():
     queue = mp.JoinableQueue()
     for _ in range(2):
         for number in range(3):
@@ -248,11 +249,14 @@ def test_join_waits_for_live_consumers_but_not_for_killed_ones(caplog):
         queue.get()
         with child(lambda: (queue.get(), queue.get(), signal.pause())):
             eventually(queue.empty, "the child has its items")
-        joiner = start_join(queue)
-        assert joiner.is_alive()
-        queue.task_done()
-        joiner.join()
-    assert caplog.text.count("stopped waiting for 2 item") == 2
+        with futures.ThreadPoolExecutor(2) as threads:
+            joins = [threads.submit(queue.join) for _ in range(2)]
+            assert not futures.wait(joins, 0.3).done
+            queue.task_done()
+        for join in joins:
+            with pytest.raises(WorkerLostError, match="2 item"):
+                join.result()
+        queue.join()
     for _ in range(4):  # the program may still stand in for the killed consumers
         queue.task_done()
     with pytest.raises(ValueError, match="too many times"):

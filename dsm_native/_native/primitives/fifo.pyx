@@ -23,8 +23,13 @@ include "../values/conversion.pxi"
 
 cdef extern from "mem/fifo_tasks.h" nogil:
     const uint32_t DSM_FIFO_CONSUMERS
-    ctypedef struct dsm_fifo:
+    ctypedef struct dsm_atomic_u64:
         pass
+    uint64_t dsm_load_acquire_u64(const dsm_atomic_u64 *word)
+    ctypedef struct dsm_fifo_shm:
+        dsm_atomic_u64 lost_tasks
+    ctypedef struct dsm_fifo:
+        dsm_fifo_shm *shared
     ctypedef enum dsm_fifo_role:
         DSM_FIFO_PUT
         DSM_FIFO_GET
@@ -285,13 +290,13 @@ cdef class Fifo:
         return was_open
 
     def join(self):
-        """Wait until no task is open. Return the number of tasks that this call found lost."""
-        cdef uint64_t completions = dsm_fifo_completions(&self.fifo), lost = 0
+        """Wait until no task is open. Return the number of tasks that are lost so far."""
+        cdef uint64_t completions = dsm_fifo_completions(&self.fifo)
         while not dsm_fifo_ready(&self.fifo, DSM_FIFO_JOIN):
             self.sleep(DSM_FIFO_JOIN, SLICE_MS)
             if dsm_fifo_completions(&self.fifo) != completions:
                 break
             self.lock(DSM_FIFO_GET)
-            lost += dsm_fifo_end_lost_tasks(&self.fifo)
+            dsm_fifo_end_lost_tasks(&self.fifo)
             dsm_fifo_unlock(&self.fifo, DSM_FIFO_GET)
-        return lost
+        return dsm_load_acquire_u64(&self.fifo.shared.lost_tasks)

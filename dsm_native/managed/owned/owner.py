@@ -64,7 +64,6 @@ class Owner:
         self.region, self.cluster_name = holders.objects, holders.cluster_name
         self.bundles = Bundles(self.region)
         self._locks: dict[int, Lock] = {}
-        self._abandoned_at = 0.0  # when this process first saw that state
         if hold is not None:
             _owners[number] = self
 
@@ -97,8 +96,6 @@ class Owner:
             state: int = self.region[self.number]
         except (KeyError, ClosedError, ClusterNotFoundError):
             raise _build_closed_error() from None
-        if state == ABANDONED:
-            self._warn_of_long_exit()
         return state
 
     def report_failure(self, error: Exception) -> None:
@@ -111,15 +108,6 @@ class Owner:
         if isinstance(error, StoreFullError):
             message = "a write to a managed object failed, and later failures are not logged: %s"
             warn(message, str(error), once="full manager")
-
-    def _warn_of_long_exit(self) -> None:
-        self._abandoned_at = self._abandoned_at or time.monotonic()
-        if time.monotonic() - self._abandoned_at > ABANDONED_WAIT_S:
-            warn(
-                "this process still uses a manager whose creator is waiting to exit; a standard "
-                "manager would have ended; create it in a `with` block, or join the children",
-                once="abandoned manager",
-            )
 
     def slice_wait(self, timeout: Duration | None) -> Iterator[float]:
         """Yield the timeouts of the attempts of one wait, and check the manager between them."""
