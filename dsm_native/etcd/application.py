@@ -17,7 +17,6 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from dsm_native import attached
-from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.validation import (
     OWN_REGIONS,
@@ -32,6 +31,7 @@ from dsm_native._native.parsing import Count, Duration, Size, as_choice
 from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.alternatives import explain_missing
 from dsm_native.etcd.counter import EtcdCounter
+from dsm_native.etcd.fences import Fences
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
 from dsm_native.etcd.keyspace import application_prefix, revision_of
@@ -109,7 +109,6 @@ class Application:
         if access.tls:
             access.load_context()  # report unreadable files now
         self.url, self.host_name = remove_password(url), host_name
-        self._url_with_password = url
         self._prefix = application_prefix(self.name)
         self._gateway = Gateway(members, timeout_s, access)
         self._process_leases = PerProcess(partial(Leases, self._gateway))
@@ -119,7 +118,7 @@ class Application:
         self._free_slots = PerProcess(list[str])  # see queue_store.py
         self._allow_pickle = access.allow_pickle
         self._reentrant_locks: set[str] = set()
-        self._held_locks = PerProcess(lambda: threading.local())
+        self._fences = PerProcess(Fences)
         self._call_threads = PerProcess(partial(_create_threads, self.url, timeout_s))
         self._wait_starts = WaitStarts(self._gateway)
         self._open_host = open_host
@@ -248,6 +247,10 @@ class Application:
         if reply.get("succeeded"):
             self._observe(revision_of(reply), own=True)
         return reply
+
+    def _write(self, request: dict[str, Any], timeout: Duration | None = None) -> dict[str, Any]:
+        """Commit a change of the program's data, unless the calling thread has lost a lock."""
+        return self._fences.get().commit(request, lambda fenced: self._commit(fenced, timeout))
 
     # ---- named objects -------------------------------------------------------------------------
 
@@ -532,7 +535,7 @@ class Application:
 
     def __reduce__(self) -> tuple[Any, ...]:
         token = self.session().token()
-        return arrive, (self._url_with_password, self.host_name, self._gateway.timeout_s, token)
+        return arrive, (self.url, self.host_name, self._gateway.timeout_s, token)
 
     @property
     def _leases(self) -> Leases:
@@ -610,8 +613,10 @@ def open_application(
 
 def arrive(url: str, host_name: str, timeout_s: float, token: bytes) -> Application:
     """Unpickle an application with its session token. Stored pickles name this function."""
-    application = _applications.get((url, host_name))
-    if application is None or application.closed:
+    for application in list(_applications.values()):  # an open one may have the password
+        if (application.url, application.host_name) == (url, host_name) and not application.closed:
+            break
+    else:
         application = hooks.resolve("open")(url, host=host_name, lock_timeout=timeout_s)
     application.session(after=token)
     return application
@@ -644,17 +649,9 @@ def observe_revisions(seen: list[tuple[str, int]]) -> None:
 
 
 def _revoke_leases() -> None:
-    holders: set[str] = set()
     for application in list(_applications.values()):
-        holders.update(application._leases.list_other_holders())
         application._leases.revoke_held()
         application._receipts.get().close()
-    if holders:  # this comes last, because a logging handler may block or raise
-        warn(
-            "the exit has released the etcd locks and queue items of threads that are still "
-            "running (%s), so another process may hold them too; join those threads first",
-            ", ".join(sorted(holders)),
-        )
 
 
 atexit.register(_revoke_leases)

@@ -55,7 +55,7 @@ class EtcdCounter:
                     put_request(self._key, b"%d" % value) if value else delete_request(self._key)
                 )
                 request = {"compare": [version_condition(self._key, version)], "success": [write]}
-                if self._application._commit(request).get("succeeded"):
+                if self._application._write(request).get("succeeded"):
                     break
         return previous
 
@@ -96,7 +96,7 @@ class EtcdCounter:
 
     def delete(self) -> None:
         """Remove the counter from etcd. All of its handles then start at 0."""
-        self._application._commit({"success": [delete_request(self._key)]})
+        self._application._write({"success": [delete_request(self._key)]})
 
     def _check(self, operation: str, number: object) -> int:
         if not isinstance(number, int) or not fits_counter(int(number)):

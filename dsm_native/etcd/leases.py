@@ -39,7 +39,6 @@ class Leases:
         # Every lease that may have keys, also during an `acquire` or a `release`.
         self._granted: set[str] = set()
         self._is_closed = False
-        self._holders: dict[str | bytes, int] = {}  # native thread ids
         self._wakeup = threading.Event()
         self._thread: threading.Thread | None = None
         self._process_lease = ""
@@ -84,21 +83,6 @@ class Leases:
                 "call dsm.open again and use the new application"
             )
 
-    def add_holder(self, key: str | bytes) -> None:
-        """Record that this thread holds the lock with this lease, or the item with this token."""
-        self._holders[key] = threading.get_native_id()
-
-    def remove_holder(self, key: str | bytes) -> None:
-        """Undo `add_holder`, from any thread. Safe in a finalizer."""
-        self._holders.pop(key, None)
-
-    def list_other_holders(self) -> list[str]:
-        """Return the names of the other live threads that hold a lock or an item."""
-        if self._is_closed:
-            return []
-        holders = set(self._holders.copy().values()) - {threading.get_native_id()}
-        return [thread.name for thread in threading.enumerate() if thread.native_id in holders]
-
     def keep_alive(self, lease: str, ttl: float) -> None:
         """Renew a lease until it is revoked or this process exits."""
         with self._lock:
@@ -119,7 +103,6 @@ class Leases:
         """
         with self._lock:
             self._ttls.pop(lease, None)
-        self.remove_holder(lease)
         deadline = self._gateway.deadline_after(timeout)
         try:
             self._gateway.change("/v3/lease/revoke", {"ID": lease}, timeout)

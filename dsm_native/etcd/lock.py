@@ -1,8 +1,8 @@
 """Locks that all machines share. A lock is an etcd key attached to its holder's lease.
 
 One machine cannot see whether a process on another is alive, so a lock expires when its holder is
-killed, stopped or disconnected for longer than the lease. The holder may not notice. Writes that
-depend on the lock should therefore pass `while_held=lock`.
+killed, stopped or disconnected for longer than the lease. The holder may not notice, so its
+writes are conditional on the lock (fences.py).
 
 A waiter watches the key in etcd. It does not use the host's cluster, which may belong to a release
 with another segment layout.
@@ -20,6 +20,7 @@ from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, parse_seconds
 from dsm_native._native.tasks.completion import Taken
+from dsm_native.etcd.fences import Hold
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, LostError, seconds_left
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native.exceptions import (
@@ -48,7 +49,8 @@ class EtcdLock(Taken):
 
     The lock belongs to a thread. It excludes only other users of the same lock. A background thread
     renews its lease. Another process can acquire it seven to ten seconds after the holder's process
-    exits, is stopped or is disconnected.
+    exits, is stopped or is disconnected. The holder's writes to the application then raise
+    `NotOwnerError`.
 
     Attributes:
         reentrant: Whether the holder may acquire the lock again through this handle.
@@ -59,9 +61,9 @@ class EtcdLock(Taken):
         self._etcd_key = encode_key(region._application._locks._prefix, self._address)
 
     @property
-    def _held(self) -> dict[str, tuple[str, int, int]]:
-        """The locks of this thread, through any handle: (lease, revision, depth) by etcd key."""
-        return vars(self._region._application._held_locks.get())
+    def _held(self) -> dict[str, Hold]:
+        """The locks of this thread, through any handle, by etcd key."""
+        return self._region._application._fences.get().holds
 
     @property
     def _address(self) -> tuple[str, Any]:
@@ -70,9 +72,9 @@ class EtcdLock(Taken):
     @property
     def fence(self) -> int:
         """A fencing token, which grows from one holder to the next."""
-        return self._ownership()[1]
+        return self._ownership().revision
 
-    def _ownership(self) -> tuple[str, int, int]:
+    def _ownership(self) -> Hold:
         held = self._held.get(self._etcd_key)
         if held is None:
             raise NotOwnerError(f"{self!r} is not held by this thread; acquire it first")
@@ -80,7 +82,7 @@ class EtcdLock(Taken):
 
     def _condition(self) -> dict[str, Any]:
         """Return the etcd condition that this thread still holds the lock."""
-        revision = str(self._ownership()[1])
+        revision = str(self._ownership().revision)
         return {
             "key": self._etcd_key,
             "target": "CREATE",
@@ -106,8 +108,8 @@ class EtcdLock(Taken):
     def _take(self, deadline: float) -> bool:
         if self._etcd_key in self._held:
             if self.reentrant:
-                lease, revision, depth = self._ownership()
-                self._held[self._etcd_key] = lease, revision, depth + 1
+                hold = self._ownership()
+                self._held[self._etcd_key] = hold._replace(depth=hold.depth + 1)
                 return True
             raise UsageError(
                 f"cannot acquire {self!r}: this thread already holds it, and it is not reentrant"
@@ -121,8 +123,7 @@ class EtcdLock(Taken):
                 revision = self._attempt(lease, request_deadline)
                 if revision > 0:
                     application._leases.keep_alive(lease, LEASE_S)
-                    application._leases.add_holder(lease)
-                    self._held[self._etcd_key] = lease, revision, 1
+                    self._held[self._etcd_key] = Hold(lease, revision, 1, repr(self))
                     acquired = True
                     return True
             except GoneError:  # the lease expired while this process was stopped
@@ -209,13 +210,13 @@ class EtcdLock(Taken):
         Raises:
             NotOwnerError: If this thread does not hold the lock, or its lease has expired.
         """
-        lease, revision, depth = self._ownership()
-        if depth > 1:
-            self._held[self._etcd_key] = lease, revision, depth - 1
+        hold = self._ownership()
+        if hold.depth > 1:
+            self._held[self._etcd_key] = hold._replace(depth=hold.depth - 1)
             return
         del self._held[self._etcd_key]
         try:
-            self._region._application._leases.revoke(lease)
+            self._region._application._leases.revoke(hold.lease)
         except NotOwnerError as error:
             raise NotOwnerError(
                 f"cannot release {self!r}: the lock was lost, because {error}"

@@ -133,7 +133,8 @@ class EtcdQueue(Generic[Item]):
         """Append an item like `put`, without blocking the event loop."""
         deadline, attempt = deadline_after(timeout), self._prepare_put(item)
         watcher = self._watchers.get()
-        self._check_put(await watcher.wait_async(QueueState.has_space, attempt, deadline))
+        with self._application._fences.get().share_with_calls():
+            self._check_put(await watcher.wait_async(QueueState.has_space, attempt, deadline))
 
     # ---- taking --------------------------------------------------------------------------------
 
@@ -171,8 +172,6 @@ class EtcdQueue(Generic[Item]):
         if isinstance(result, QueueState):
             raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
         result[0].data = b""
-        if self.acknowledge:
-            self._application._leases.add_holder(result[0].token)
         return result
 
     def _receive(self, block: bool, timeout: Duration | None) -> tuple[Claim, Item]:

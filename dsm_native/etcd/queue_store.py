@@ -201,7 +201,7 @@ class QueueStore:
                 ]
                 write = put_request(self._item_key(state.tail), data)
                 request = {"compare": conditions, "success": [write, put_request(self._key(TAIL))]}
-                if (reply := self._application._commit(request)).get("succeeded"):
+                if (reply := self._application._write(request)).get("succeeded"):
                     self.written_revision = revision_of(reply)
                     break
         return None
@@ -356,7 +356,6 @@ class QueueStore:
 
     def _end_claim(self, claim: Claim, writes: list[Any]) -> bool:
         """Apply the writes. Return False if the queue was deleted, or raise NotOwnerError."""
-        self._application._leases.remove_holder(claim.token)
         if self._commit([version_condition(self._key(TAKEN + claim.slot), claim.version)], writes):
             return True
         if self.read().created != claim.queue_created:
@@ -390,7 +389,6 @@ class QueueStore:
 
     def release_later(self, claim: Claim) -> None:
         """Requeue an item that this process may hold, when etcd is reachable. Takes no lock."""
-        self._application._leases.remove_holder(claim.token)
         self._application._leases.defer(partial(self._release_if_held, claim))
 
     def _release_if_held(self, claim: Claim, timeout: float | None) -> None:

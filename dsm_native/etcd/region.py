@@ -76,11 +76,20 @@ class EtcdRegion(EtcdReader[Key, Value]):
     again. It raises OutcomeUnknownError only at its timeout.
     """
 
+    def _commit(self, request: dict[str, Any], timeout: Duration | None) -> dict[str, Any]:
+        application = self._application
+        commit = application._commit if self is application._locks else application._write
+        return commit(request, timeout)
+
+    async def _write_in_thread(self, *arguments: Any, **keywords: Any) -> int:
+        with self._application._fences.get().share_with_calls():
+            return await super()._write_in_thread(*arguments, **keywords)
+
     def _commit_unconditional(
         self, request: dict[str, Any], timeout: Duration | None = None
     ) -> dict[str, Any]:
         try:
-            return self._application._commit(request, timeout)
+            return self._commit(request, timeout)
         except UnreachableError as error:
             if isinstance(error.__cause__, LostError) and not error.__cause__.sent:
                 raise
@@ -114,7 +123,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         if while_held is not None:
             conditions.append(while_held._condition())
             reads.append(range_request(while_held._etcd_key))
-        commit = self._application._commit if conditions else self._commit_unconditional
+        commit = self._commit if conditions else self._commit_unconditional
         if "request_delete_range" in operation:
             conditions.append({**version_condition(etcd_key, 0), "result": "GREATER"})
         request = {"compare": conditions, "success": [operation], "failure": reads}
@@ -166,7 +175,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
                 for two seconds in total.
             ttl: Seconds until the value expires. It is rounded up to whole seconds, and to at least
                 etcd's election time of about two seconds.
-            while_held: Store only if this lock is still held.
+            while_held: A lock that this thread must hold, also of another application.
             consistency: Validated only, because every write goes to etcd.
 
         Returns:
@@ -174,7 +183,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
 
         Raises:
             VersionConflictError: If `if_version` does not match.
-            NotOwnerError: If the lock `while_held` was lost.
+            NotOwnerError: If this thread has lost `while_held`, or any lock of this application.
             LimitError: If the value is larger than 1 MiB.
             OutcomeUnknownError: If etcd did not report the outcome before the timeout.
         """

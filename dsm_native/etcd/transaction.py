@@ -132,7 +132,7 @@ class _State:
             ],
         }
         self.state = "aborted"  # until the commit is confirmed
-        reply = self.application._commit(request, self.timeout)
+        reply = self.application._write(request, self.timeout)
         revision = revision_of(reply)
         if reply.get("succeeded"):
             self.versions = {

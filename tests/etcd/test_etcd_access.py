@@ -153,12 +153,13 @@ def test_a_malformed_url_does_not_show_the_password(start):
 
 
 @pytest.mark.parametrize("user", ["web", "web@example"])
-def test_only_pickles_contain_the_password(user):
+def test_neither_text_nor_pickles_contain_the_password(user):
     rest = "@127.0.0.1:1/shop?tls=false"
     url = f"etcd://{user}:s3cret{rest}"
     with dsm.open(url) as shop:
         assert shop.url == f"etcd://{user}{rest}"
         assert "s3cret" not in repr(shop) + repr(shop.region("a"))
+        assert b"s3cret" not in pickle.dumps([shop, shop.region("a"), shop.lock("b")])
         assert pickle.loads(pickle.dumps(shop)) is shop
     for call in (dsm.attach, service.stop, lambda url: service.start(url, None, None, False, id)):
         with pytest.raises(dsm.UsageError, match=r":\*\*\*@127"):

@@ -57,7 +57,7 @@ def test_no_lock_or_item_is_acquired_during_close(direct, closing, monkeypatch):
 
 
 EXIT = """
-import atexit, logging, sys, threading
+import atexit, sys, threading
 atexit.register(lambda: (lock.acquire(), lock.release(), print("usable")))
 import dsm_native as dsm, dsm_native.etcd.leases as leases
 leases.REQUEST_S = 60
@@ -65,7 +65,6 @@ shop = dsm.open(sys.argv[1], lock_timeout=60)
 lock, jobs, ready = shop.lock("a"), shop.queue("jobs", acknowledge=True), threading.Event()
 jobs.put(1)
 shop.lock("main").acquire()
-logging.getLogger("dsm_native").addFilter(lambda it: print(*it.args, lock.locked(), jobs.qsize()))
 def hold():
     exec(sys.argv[2])
     ready.set()
@@ -75,14 +74,8 @@ ready.wait()
 """
 
 
-@pytest.mark.parametrize(
-    ("step", "warns"),
-    [
-        ("lock.acquire()", True),
-        ("jobs.get()", True),
-        ("with lock: jobs.take().nack(); jobs.get(); jobs.task_done()", False),
-    ],
-)
-def test_exit_warns_after_it_has_revoked_the_lease_of_a_live_thread(direct, step, warns):
+@pytest.mark.parametrize("step", ["lock.acquire()", "jobs.get()"])
+def test_exit_releases_the_locks_and_items_of_a_live_thread(direct, step):
     ended = run(EXIT, direct.url, step)
-    assert (ended.stdout, ended.stderr) == ("holder False 1\n" * warns + "usable\n", "")
+    assert (ended.stdout, ended.stderr) == ("usable\n", "")
+    assert (direct.lock("main").locked(), direct.queue("jobs").qsize()) == (False, 1)
