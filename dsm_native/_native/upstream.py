@@ -94,6 +94,7 @@ SYMBOLS = {
     "loguru:logger._core.handlers": "Workers use their own sinks.",
     "loguru:logger._core.min_level": "Workers use their own sinks.",
     "loguru:logger._core.activation_list": "Workers use their own sinks.",
+    "loguru:logger._options": "Workers use their own sinks.",
     "tqdm.std:TqdmDefaultWriteLock().locks": "tqdm's lock is pickled as tqdm does it.",
     "torch._utils:ExceptionWrapper": "A batch that cannot be pickled ends the loader's worker.",
     "torch:UntypedStorage._get_shared_fd": "Passing a shared tensor raises UsageError.",
@@ -469,6 +470,20 @@ def detach_loguru_sinks(numbers: list[int]) -> Any:
     sinks = core.handlers
     core.handlers = {number: sink for number, sink in sinks.items() if number not in numbers}
     return sinks
+
+
+def options_of_logger(logger: Any) -> Any:
+    """Return the bound context of a logger that uses loguru's global sinks, or else None."""
+    is_global = has_all("loguru:") and logger._core is sys.modules["loguru"].logger._core
+    return logger._options if is_global else None
+
+
+def logger_with(options: Any) -> Any:
+    """Return this process's loguru logger with the bound context of another."""
+    from loguru import logger
+
+    own: Any = logger
+    return own if own._options == options else type(own)(own._core, *options)
 
 
 def locate_storage(storage: Any) -> int | tuple[Any, ...]:

@@ -212,11 +212,13 @@ class WriteBackCache(Cache[Key, Value]):
         """Start a process that saves if the cluster's owner is killed, or warn that none can."""
         if _standbys.peek(self._handle, self.name) or isinstance(self._settings.store, dict):
             return
+        from dsm_native.shipping.global_generators import allowing_copies
         from dsm_native.shipping.pickling import pickled
 
         program = os.path.join(os.path.dirname(__file__), "standby.py")
         try:
-            settings = pickled(self._settings._asdict())
+            with allowing_copies():
+                settings = pickled(self._settings._asdict())
             standby = start_standby(self._handle, program, settings, self.name)
         except Exception as error:  # from pickling the user's objects, or from the kernel
             need = "a new process" if isinstance(error, OSError) else "a picklable backing store"

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import multiprocessing
 import sys
 from collections.abc import Callable, Iterable
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import WorkerEnd
 from dsm_native._native.tasks.spool import Spool
+from dsm_native._native.values.generators import generator_reducers, reduce_global_generator
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.worker_threads import WorkerThreads
@@ -34,8 +37,11 @@ class Program:
         self._defaults, self._description = Defaults(), NO_DEFAULTS
         self._starts = 0
 
-    def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_defaults": None}
+    def __getstate__(self) -> Any:
+        state = vars(self) | {"_defaults": None}
+        owner = getattr(self.initializer, "__self__", None)  # as of `numpy.random.seed`
+        may_refer = "scipy.stats" in sys.modules or reduce_global_generator(owner)
+        return _WithGeneratorsByName(state) if may_refer else state  # that costs a copy
 
     def start_worker(self, process: Any, workers: int) -> None:
         """Start one of that many processes, whose target is `run`. Starts must not overlap."""
@@ -104,6 +110,19 @@ class Program:
                 end.start_clock()  # pickling the result has its own time
 
         return call
+
+
+class _WithGeneratorsByName:
+    """Is unpickled as its value, whose distributions draw from the worker's own generator."""
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        pickler: Any = ForkingPickler(file := io.BytesIO())
+        pickler.dispatch_table.update(generator_reducers())
+        pickler.dump(self._value)
+        return ForkingPickler.loads, (file.getvalue(),)
 
 
 def _check_limits(

@@ -25,6 +25,7 @@ from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, UNNAMED
 from dsm_native.residents.registry import NO_PROCESS, Resident
 from dsm_native.residents.storage import restore_headroom
 from dsm_native.shipping.definitions import renew
+from dsm_native.shipping.global_generators import allowing_copies
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import (
     importing_modules_by_value,
@@ -246,7 +247,7 @@ def _define(
     """
     held: list[Any] = []
     parts: list[Any] = []
-    with importing_modules_by_value():
+    with importing_modules_by_value(), allowing_copies():
         data = pickled(constructor, by_value=parts, views=partial(refer, held))
     definitions = describe_definitions(parts)
     renew(handle.name, True)

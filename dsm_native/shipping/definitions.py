@@ -35,6 +35,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.regions.hidden import hidden_region, versioned
 from dsm_native.shipping import pickling, script
+from dsm_native.shipping.global_generators import allowing_copies
 from dsm_native.shipping.namespaces import globals_of
 from dsm_native.shipping.script import MainModule, Script, served
 
@@ -190,9 +191,10 @@ def _pickle_definition(current: Any, parts: list[Any], held: list[Any]) -> bytes
         return True
 
     try:
-        data = pickling.pickled(
-            current, buffer_callback, by_value=parts, views=partial(refer, held)
-        )
+        with allowing_copies():
+            data = pickling.pickled(
+                current, buffer_callback, by_value=parts, views=partial(refer, held)
+            )
         if len(data) > BYTES_MAX:
             raise UsageError(
                 f"the globals that it uses take {len(data):,} bytes (limit {BYTES_MAX:,})"

@@ -18,6 +18,7 @@ from typing import Any
 from dsm_native._native.tasks.payload import living
 from dsm_native._native.tasks.worker_channel import Function
 from dsm_native.regions.region import Region
+from dsm_native.shipping.global_generators import note_initializer
 from dsm_native.shipping.namespaces import Afresh, globals_of, name_of
 from dsm_native.shipping.pickling import Encoded, is_importable, tasks_are_submitted
 
@@ -106,6 +107,7 @@ class Functions:
         """Return a table whose functions run after the initializer in each worker."""
         table = Functions(self._encode)
         table.gone, table._numbers, table._large = self.gone, self._numbers, self._large
+        note_initializer(initializer)
         call = (initializer, arguments)
         table._setup = table._new(self._encode(call), None, name_of(initializer))
         return table

@@ -9,9 +9,25 @@ import importlib
 import sys
 from typing import Any
 
+from dsm_native._native import upstream
+from dsm_native._native.values.generators import generator_reducers, reduce_global_generator
 
-def reduce_tqdm_lock(value: Any) -> Any:
-    """Return the reduction of tqdm's lock, or None for other values."""
+
+def reduce_shared_object(value: Any) -> Any:
+    """Return the reduction of a global generator, loguru's logger or tqdm's lock, or None."""
+    if (kind := type(value)) in generator_reducers():
+        return reduce_global_generator(value)
+    if kind.__name__ == "Logger" and kind.__module__.partition(".")[0] == "loguru":
+        options = upstream.options_of_logger(value)
+        return None if options is None else (_find_logger, (options,))
+    return _reduce_tqdm_lock(value)
+
+
+def _find_logger(options: Any) -> Any:
+    return upstream.logger_with(options)
+
+
+def _reduce_tqdm_lock(value: Any) -> Any:
     kind = type(value)
     if (
         kind.__name__ == "TqdmDefaultWriteLock"
@@ -44,44 +60,6 @@ def _rebuild_tqdm_lock(named_lock: Any) -> Any:
 
 _ABSENT = object()
 _WITH_GLOBAL_GENERATOR = ("random", "numpy.random")
-_GENERATORS = {
-    "random": ("Random",),
-    "numpy.random": ("Generator", "RandomState", "BitGenerator", "SeedSequence"),
-    "torch": ("Generator",),
-}
-
-
-def list_generator_classes() -> tuple[type, ...]:
-    """Return the classes of random generators in the imported libraries."""
-    found = (
-        getattr(sys.modules.get(module), name, None)
-        for module, names in _GENERATORS.items()
-        for name in names
-    )
-    return tuple(kind for kind in found if kind is not None)
-
-
-def is_random_generator(value: Any) -> bool:
-    """Return whether the value is a random generator of the standard library, numpy or PyTorch."""
-    return issubclass(type(value), list_generator_classes())
-
-
-def is_private_generator(generator: Any) -> bool:
-    """Return whether all forks would draw the same numbers from a generator."""
-    return not (
-        isinstance(generator, getattr(sys.modules.get("random"), "SystemRandom", ()))
-        or generator is getattr(sys.modules.get("torch"), "default_generator", None)
-        or any(generator is _find_global_generator(module) for module in _WITH_GLOBAL_GENERATOR)
-    )
-
-
-def reseed_global_generators() -> None:
-    """Give the global generators of `random`, numpy and PyTorch seeds from the operating system."""
-    for module in _WITH_GLOBAL_GENERATOR:
-        if hasattr(sys.modules.get(module), "seed"):
-            sys.modules[module].seed()
-    if hasattr(sys.modules.get("torch"), "default_generator"):
-        sys.modules["torch"].default_generator.seed()
 
 
 def reduce_random_function(method: Any) -> Any:

@@ -29,7 +29,7 @@ import cloudpickle  # type: ignore[import-untyped]
 
 from dsm_native._native import containers, upstream
 from dsm_native._native.retained import restore_modules
-from dsm_native._native.values import stored_names
+from dsm_native._native.values import generators, stored_names
 from dsm_native._native.values.pickles import (
     OverridablePickler,
     array_reducers,
@@ -44,6 +44,7 @@ from dsm_native.arrays.memory_files import Extent
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import (
     deferred,
+    global_generators,
     inheritance,
     libraries,
     namespaces,
@@ -211,13 +212,13 @@ def _dump_by_name(
     if views is None and references is None and not _uses_reducers and not plain_pickle_may_copy():
         try:
             data = pickle.dumps(value, 5, buffer_callback=buffer_callback)
-            if not needs_reducers(data):
+            if not needs_reducers(data) and not has_any(data, generators.MARKERS):
                 return data
         except _NeedsReducersError:
             pass
         _uses_reducers = True
         on_restart()
-    table = containers.reducers(False) | array_reducers()
+    table = containers.reducers(False) | array_reducers() | generators.generator_reducers()
     tensor = getattr(sys.modules.get("torch"), "Tensor", None)
     if tensor is not None:
         table[tensor] = functools.partial(_reduce_container, table[tensor], shared)
@@ -412,8 +413,8 @@ class _Pickler(_DefinitionPickler):
             return reference
         if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
             return _reduce_container(self.containers[type(value)], self.shared, value)
-        if lock := libraries.reduce_tqdm_lock(value):
-            return lock
+        if by_name := libraries.reduce_shared_object(value):
+            return by_name
         is_method = type(value) in (MethodType, BuiltinMethodType)
         if is_method and (by_name := libraries.reduce_random_function(value)):
             return by_name
@@ -487,6 +488,8 @@ def known_by_name(value: Any, reduction: Any, tables: Any) -> Any:
         arguments[1][namespaces.ORIGIN] = namespace.get(namespaces.ORIGIN, id(namespace))
         used = _add_globals_of_class_bodies(value, slots["__globals__"])
         used = namespaces.globals_to_send(namespace, used)
+        if not _on_node:  # a node's functions have passed this, or are imported there
+            used = global_generators.replace_generators(value, used)
         if tables is not None:
             used = {name: tables.substitute(one) for name, one in used.items()}
         slots["__globals__"] = used

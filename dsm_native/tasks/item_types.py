@@ -13,6 +13,7 @@ from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any
 
 from dsm_native._native import containers, upstream
+from dsm_native._native.values.generators import generator_reducers, reduce_global_generator
 from dsm_native._native.values.pickles import is_read_only
 from dsm_native._native.values.record_codec import dump_collecting
 from dsm_native.arrays.shared_views import (
@@ -55,6 +56,8 @@ def check_without_arrow(kind: type) -> bool | Callable[[Any], bool]:
         return _is_small_and_writable
     if issubclass(kind, getattr(sys.modules.get("numpy"), "void", ())):
         return lambda record: not needs_reducer(record)
+    if kind in generator_reducers():
+        return lambda generator: not reduce_global_generator(generator)
     if is_frame_block(kind):
         return lambda block: not block_needs_reducer(block)
     if kind is pickle.PickleBuffer:

@@ -19,6 +19,7 @@ from functools import partial
 from multiprocessing import reduction
 
 from dsm_native._native import upstream
+from dsm_native._native.values.generators import generator_reducers
 from dsm_native._native.values.hold import Hold, reduce_argument, reduce_result
 from dsm_native._native.values.indexes import index_reducers
 
@@ -149,6 +150,8 @@ cdef object create_pickler(Output output, int protocol, object override, bint is
         table = scalar_reducers.copy()
         table[ndarray] = output.reduce_array
         table.update(index_reducers())
+    if lent is not None:  # a pool's call, unlike a result or an item of a queue
+        table.update(generator_reducers())
     table.update(dispatch_table)
     table.update(reducers)
     if (is_result or lent is not None) and Hold in table:
