@@ -61,6 +61,7 @@ SYMBOLS = {
     "concurrent.futures.thread:_global_shutdown_lock": (
         "A fork that has waited for the import of thread pools reports an unlocked lock."
     ),
+    "logging:root._cache": "Each submission reads the levels of all loggers.",
     "logging:_lock": "A fork waits for a background import without releasing this lock.",
     "logging:_handlerList": "A log handler that only an actor's object holds is not flushed.",
     "queue:_PySimpleQueue": "Under gevent, callbacks wait in a `queue.Queue`.",
@@ -90,6 +91,7 @@ SYMBOLS = {
     "ray.experimental.internal_kv:_internal_kv_exists": "Hosts free broadcasts with the Ray job.",
     "pandas:Index._simple_new": "Unpickling an index validates its labels.",
     "socketio:PubSubManager._get_logger": "Errors go to the logger `socketio`.",
+    "loguru:logger._core": "Workers use their own sinks.",
     "loguru:logger._core.levels": "Workers use their own sinks.",
     "loguru:logger._core.handlers": "Workers use their own sinks.",
     "loguru:logger._core.min_level": "Workers use their own sinks.",
@@ -453,6 +455,25 @@ def find_joblib_memmapping() -> Any:
 def remove_joblib_files(manager: Any) -> None:
     """Remove the files of a `TemporaryResourcesManager`, even if they are still mapped."""
     manager._clean_temporary_resources(force=True)
+
+
+def watch_logging() -> Callable[[], bool]:
+    """Return a cheap function that says whether a level or a handler may have changed since now."""
+    modules, logging = sys.modules, find_imported("logging")
+    count, token = len(modules), object()
+    if logging is None:
+        return lambda: "logging" in modules
+    levels = find("logging:root._cache", None)  # every change of a level clears it
+    handlers, core = find("logging:_handlerList", ()), find("loguru:logger._core", None)
+    if levels is None:
+        return lambda: True
+    token, root = levels.setdefault("dsm_native", token), logging.root
+    sizes, sinks = (count, len(handlers), len(root.handlers)), core and core.handlers
+    return lambda: (
+        levels.get("dsm_native") is not token
+        or sizes != (len(modules), len(handlers), len(root.handlers))
+        or (core is not None and core.handlers is not sinks)
+    )
 
 
 def read_loguru_settings() -> tuple[dict[int, str], float, dict[str, Any], list[Any]] | None:

@@ -77,7 +77,8 @@ class Program:
             state.finish_setup()
         else:
             try:
-                state.initialize(self._initialize)
+                with state.initializing():
+                    self._initialize(state.mark)
             except BaseException as error:
                 self.errors.report_initializer(error)
                 return

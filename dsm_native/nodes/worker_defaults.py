@@ -6,42 +6,89 @@ types. A program that has not imported `logging` never imports the code for it.
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Callable, Container
+import threading
+from collections import deque
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import random_generators
 from dsm_native._base.random_generators import Marks, Seeds
-from dsm_native._base.threads import importing
+from dsm_native._base.threads import guarded, importing
 from dsm_native._native import upstream
+from dsm_native.nodes import thread_limits
 
 if TYPE_CHECKING:
     from dsm_native._base.worker_logs import LogServer
 
-Description = tuple[Seeds, str, Any]  # with the address and the settings of worker_logs.py
-NO_DEFAULTS: Description = {}, "", None
+PROGRAMS_MAX = 8  # for which a host's worker collects log records
+
+Logs = tuple[str, Any]  # the address and the settings of worker_logs.py
+Description = tuple[Seeds, Logs]
+NO_LOGS: Logs = "", None
+NO_DEFAULTS: Description = {}, NO_LOGS
+
+
+class _Remote(threading.local):
+    logs: Logs | None = None  # in a thread of Dask or Ray: those of the program of its chunk
+
+
+_remote = _Remote()
+_collectors: dict[Hashable, tuple[LogServer, deque[bytes]]] = {}  # the most recently used is last
+_collecting = threading.Lock()
+_served: Logs | None = None  # in a node: those of the current submitter
+
+
+def _load_logs() -> Any:
+    with importing:
+        from dsm_native._base import worker_logs
+
+    return worker_logs
+
+
+def describe_logging(for_forks: bool = False) -> Any:
+    """Return the settings of this process's logging, or None if no handler needs records."""
+    return _load_logs().describe_logging(for_forks) if upstream.find_imported("logging") else None
 
 
 class Defaults:
-    """The program's side. The seeds derive from its generators at the first `describe`."""
+    """The program's side. The seeds derive from its generators at the first description."""
 
     def __init__(self) -> None:
         self._seeds: Seeds | None = None
         self._server: LogServer | None = None
+        self._logs = NO_LOGS
+        self._has_changed: Callable[[], bool] = lambda: True
+        self._relayed: Logs | None = None
+
+    def _get_seeds(self) -> Seeds:
+        if self._seeds is None:
+            self._seeds = random_generators.derive_seeds()
+        return self._seeds
 
     def describe(self, for_forks: bool = False) -> Description:
         """Return what a worker needs now. Its log records wait until `serve` is called."""
-        if self._seeds is None:
-            self._seeds = random_generators.derive_seeds()
-        if not upstream.find_imported("logging"):
-            return self._seeds, "", None
-        with importing:
-            from dsm_native._base import worker_logs
+        if (settings := describe_logging(for_forks)) is None:
+            return self._get_seeds(), NO_LOGS
+        server = self._server = self._server or _load_logs().LogServer()
+        return self._get_seeds(), (server.address, settings)
 
-        if (settings := worker_logs.describe_logging(for_forks)) is None:
-            return self._seeds, "", None
-        self._server = self._server or worker_logs.LogServer()
-        return self._seeds, self._server.address, settings
+    def describe_for_nodes(self) -> Description:
+        """Return what a task needs now. A nested task logs for the outermost submitter."""
+        self._relayed = _remote.logs or _served
+        if self._relayed is not None:  # all hosts may have the same state of their generators
+            self._has_changed = bool
+            return {}, self._relayed
+        if self._has_changed is bool or self._has_changed():
+            has_changed = upstream.watch_logging()
+            self._logs, self._has_changed = self.describe()[1], has_changed
+            self.serve()
+        return self._get_seeds(), self._logs
+
+    def is_outdated(self) -> bool:
+        """Return, within a fraction of a microsecond, whether `describe_for_nodes` may differ."""
+        return self._has_changed() or self._relayed is not (_remote.logs or _served)
 
     def serve(self) -> None:
         """Start the thread that handles log records, if any worker may send them."""
@@ -54,6 +101,43 @@ class Defaults:
             self._server.close()
 
 
+def enter_host() -> None:
+    """In a worker of Dask or Ray, prepare for starting the host's nodes."""
+    thread_limits.note_engine_variables()
+
+
+def collect_records(program: Hashable, settings: Any) -> Callable[[], list[bytes]]:
+    """On a host, let this thread's next tasks log for a program with these settings.
+
+    Returns:
+        A function that removes and returns the records so far, for `deliver_records`.
+    """
+    if settings is None:
+        _remote.logs = NO_LOGS
+        return list
+    with _collecting:
+        if (collector := _collectors.pop(program, None)) is None:
+            received: deque[bytes] = deque()
+            collector = _load_logs().LogServer(received.append), received
+        server, records = _collectors[program] = collector
+        server.start()
+        if len(_collectors) > PROGRAMS_MAX:
+            _collectors.pop(next(iter(_collectors)))[0].close()
+    _remote.logs = server.address, settings
+
+    def take() -> list[bytes]:
+        with _collecting:
+            return [records.popleft() for _ in range(len(records))]
+
+    return take
+
+
+def deliver_records(records: Iterable[bytes]) -> None:
+    """Pass the records of a host to this process's handlers."""
+    for record in records:
+        guarded(_load_logs().deliver, record, what="a logging handler")
+
+
 class WorkerState:
     """The worker's side.
 
@@ -64,29 +148,44 @@ class WorkerState:
     def __init__(self, *identity: int) -> None:
         self._identity = identity
         self._seeds: Seeds | None = None
-        self._logs = NO_DEFAULTS[1:]
+        self._logs = NO_LOGS
         self._reseedings = 0
+        self._marks: dict[int, Marks] = {}  # by thread
         self._claims: dict[str, int] = {}  # by library: the initializer that has seeded it
 
     def adopt(self, description: Description) -> None:
         """Work for the program that has sent this. Only the first program's seeds count."""
-        if description[1:] != self._logs:
-            with importing:
-                from dsm_native._base.worker_logs import adopt_logging
-
-            adopt_logging(*description[1:])
-            self._logs = description[1:]
+        seeds, logs = description
+        if logs != self._logs:
+            _load_logs().adopt_logging(*logs)
+            self._logs = logs
             self._redirect_loguru()
         if self._seeds is None:
-            self._seeds = description[0]
-            random_generators.import_seeded(self._seeds)
+            self._seeds = seeds
+            random_generators.import_seeded(seeds)
 
-    def initialize(self, run: Callable[[Callable[[], None]], object], key: int = 0) -> None:
-        """Call `run`, which must call its argument just before it calls an initializer."""
-        marks: list[Marks] = []
-        run(lambda: marks.append(Marks()))
-        self._claims |= dict.fromkeys(marks[0].list_seeded(), key)
+    def adopt_on_node(self, description: Description) -> None:
+        """Call `adopt`, and pass the logging on to nested tasks."""
+        global _served
+        self.adopt(description)
+        _served = self._logs
+
+    @contextlib.contextmanager
+    def initializing(self, key: int = 0) -> Iterator[None]:
+        """Reseed after a block that calls `mark` and then runs the initializer with this key."""
+        yield
+        self._claims |= dict.fromkeys(self._marks.pop(threading.get_ident()).list_seeded(), key)
         self.finish_setup()
+
+    def mark(self) -> None:
+        """Note the generators, after the imports for an initializer and before its call."""
+        self._marks[threading.get_ident()] = Marks()
+
+    def mark_after(self, decode: Callable[..., Any], *encoded: Any) -> Any:
+        """Return the initializer that `decode` unpickles, and call `mark`."""
+        call = decode(*encoded)
+        self.mark()
+        return call
 
     def load(self, run: Callable[[], Any], initializers: Container[int]) -> Any:
         """Return a function that `run` unpickles. The modules that it imports may set a seed."""
