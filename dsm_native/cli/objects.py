@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from fnmatch import translate
 from typing import Any
 
-from dsm_native._base.log import warn
 from dsm_native._base.printable import escape_controls
 from dsm_native._native.cluster.census import list_records
 from dsm_native.cache.contents import Contents, cache_names
@@ -92,24 +91,19 @@ def put(arguments: argparse.Namespace) -> int:
         raise UsageError("cannot read the value: standard input is closed; pass it as an argument")
     else:
         value = parse_input(source := sys.stdin.buffer.read(), raw=arguments.raw)
+    if not arguments.raw and isinstance(value, str | bytes) and (cause := find_json_error(source)):
+        raise UsageError(
+            f"cannot store the value: it is not valid JSON ({cause}); correct it, or pass --raw "
+            "to store it unchanged"
+        )
     with visit(arguments.name) as cluster:
-        namesake = _find_namesake(cluster, arguments.region)
+        if namesake := _find_namesake(cluster, arguments.region):
+            raise UsageError(
+                f"cannot put into {namesake} {arguments.region!r}: this command writes only to "
+                "regions; use the Python API, or choose another name for a new region"
+            )
         version = cluster.region(arguments.region).put(parse_key(arguments.key), value)
         emit(arguments, {"version": version}, [])
-    if namesake:
-        warn(
-            "dsm put: stored the value in region %r, which is unrelated to the %s of that name; "
-            "this command writes only to regions",
-            arguments.region,
-            namesake,
-        )
-    if not arguments.raw and isinstance(value, str | bytes) and (cause := find_json_error(source)):
-        warn(
-            "dsm put: stored the value as %s, because it is not valid JSON (%s); correct it, or "
-            "pass --raw if that is intended",
-            "a string" if isinstance(value, str) else "bytes",
-            cause,
-        )
     return 0
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -41,24 +40,12 @@ if TYPE_CHECKING:
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-def _check_cache_keywords(name: str, settings: dict[str, Any]) -> None:
-    """Report the keywords of `Data.cache` that would have no effect."""
-    if settings.get("flush_delay", 1.0) != 1.0 and settings.get("write") is None:
-        warnings.warn(
-            f"cache {name!r} does not write back, so flush_delay has no effect; pass "
-            "write='back', or omit flush_delay",
-            RuntimeWarning,
-            stacklevel=3,
-        )
-
-
 def _reuses_open_cache(open_cache: Method) -> Method:
     """Make `Data.cache` without any keyword return the cache that is already open."""
 
     @functools.wraps(open_cache)
     def cache(self: Data, name: str, **settings: Any) -> Any:
         _handle = self._handle  # joins the next cluster of the name, if this one has ended
-        _check_cache_keywords(name, settings)
         known = None if settings else self._caches.get(name)
         return open_cache(self, name, **settings) if known is None else known
 

@@ -146,20 +146,21 @@ class Nodes(ClusterState):
 
         Args:
             callback: Called with each `NodeEvent`. Its exceptions go to `sys.unraisablehook`, and
-                delivery continues. An `async def` function never runs, and logs a warning.
+                delivery continues.
             since: Start at this sequence number, as far as those events are still stored.
 
         Returns:
             A `Subscription`. It ends when it or the cluster is closed.
+
+        Raises:
+            UsageError: If `callback` is an `async def` function.
         """
         from dsm_native._base.coroutine_functions import is_async
-        from dsm_native._base.log import warn
 
         if is_async(callback):
-            warn(
-                "the subscriber %r is an `async def` function, which is never awaited and so never "
-                "runs; pass a plain function that calls asyncio.run_coroutine_threadsafe",
-                callback,
+            raise UsageError(
+                f"cannot subscribe {callback!r}: an `async def` function would never be awaited; "
+                "pass a plain function that calls asyncio.run_coroutine_threadsafe"
             )
         subscription = Subscription(self._handle, callback, since)
         self._subscriptions.add(subscription)

@@ -59,7 +59,6 @@ from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.health.detection import Detection
 from dsm_native.nodes.lifetimes import resume_if_held
-from dsm_native.regions.consensus import warn_if_fragile
 from dsm_native.regions.kinds import choose_nodes
 from dsm_native.sync.channel_numbers import continue_numbering
 
@@ -279,8 +278,6 @@ class Loader:
         replica._join_group(group[0], 0)
         set_interval(replica, reader.field(entry, "anti_entropy_us", int, 0, 1 << 63) or None)
         remake_copies(self._handle, group[0], reader.field(entry, "clock", int, 0, 1 << 63))
-        if protocol:
-            warn_if_fragile(self._handle.name, name, copies[: len(copies) - learners])
         return group[0]
 
 

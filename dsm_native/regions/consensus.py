@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
@@ -397,20 +397,6 @@ def protocol_number(protocol: Any) -> int:
 def protocol_name(number: int, choice: str) -> str:
     """Return the protocol's name as the region's creator gave it."""
     return choice if number == CUSTOM else PROTOCOLS[number]
-
-
-def warn_if_fragile(cluster: str, region: str, voters: Sequence[int]) -> None:
-    """Log a warning if one stopped node leaves a new region without a majority of its voters."""
-    import logging  # slow to import
-
-    logger, node = logging.getLogger("dsm_native"), max(voters, key=voters.count)
-    # As with events, a program that has not configured logging prints nothing.
-    if 2 * voters.count(node) >= len(voters) and logger.hasHandlers():
-        logger.warning(
-            "cluster %r: consensus region %r halts while node %d is stopped or cut off, because "
-            "that node runs %d of its %d voting members; use at least 3 nodes and 3 voters",
-            cluster, region, node, voters.count(node), len(voters),
-        )  # fmt: skip
 
 
 def note_path(handle: Handle, region: str) -> None:

@@ -70,7 +70,6 @@ def _open_with_settings(
         note_path,
         protocol_name,
         protocol_number,
-        warn_if_fragile,
     )
     from dsm_native.regions.replicated import LAST, ReplicatedRegion, chooser_name, open_replicated
     from dsm_native.regions.sessions import process_clocks
@@ -117,8 +116,6 @@ def _open_with_settings(
         return DirectRegion(handle, name, number, has_copies, pickles)
     kind, resolver = (ConsensusRegion, "") if has_protocol else (ReplicatedRegion, rule)
     region = open_replicated(handle, name, number, has_copies, pickles, size, resolver, kind)
-    if is_new and has_protocol:
-        warn_if_fragile(handle.name, name, region.members[: size - nonvoters])
     if is_new or interval is not None:
         _set_interval(region, interval_us, interval is not None)
     return process_clocks(handle).intern(region)

@@ -23,7 +23,6 @@ from operator import gt, methodcaller
 from typing import Any, NamedTuple, TypeVar
 
 from dsm_native._base.coroutine_functions import is_async
-from dsm_native._base.log import warn
 from dsm_native._base.validation import (
     NODES_MAX,
     check_flag,
@@ -722,11 +721,9 @@ def chooser_name(conflict: Any) -> str:
             f'("module:function"), not {conflict!r}'
         )
     if is_async(chooser(conflict)):
-        warn(
-            "conflict=%r is an `async def` function, which no read awaits, so a key with "
-            "concurrent values reads as a coroutine; define it with `def`",
-            conflict,
-            once=("async resolver", conflict),
+        raise UsageError(
+            f"cannot use conflict={conflict!r}: no read awaits an `async def` function; define it "
+            "with `def`"
         )
     return conflict
 

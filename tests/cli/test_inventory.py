@@ -205,20 +205,21 @@ def test_raw_get_returns_what_raw_put_stored(store, capsysbinary, monkeypatch):
     assert main(["get", store.name, "k", "--raw"]) == 2
 
 
-def test_put_warns_of_a_region_with_the_name_of_another_object(store, command, caplog):
+def test_put_refuses_a_new_region_with_the_name_of_another_object(store, command):
     store.cache("pages"), store.queue("jobs").put(1), store.region("expiring", ttl=600)
-    for region in ("new", "expiring", "pages", "jobs"):
+    for region in ("new", "expiring"):
         command("put", "-r", region, "k", "1")
         assert store.region(region)["k"] == 1
-    assert [record.args for record in caplog.records] == [("pages", "cache"), ("jobs", "queue")]
+    for kind, other in (("cache", "pages"), ("queue", "jobs")):
+        assert f"{kind} {other!r}" in command("put", "-r", other, "k", "1", status=2)
+        assert other not in store.regions
 
 
-def test_put_warns_of_broken_json_but_not_of_text(store, command, caplog):
+def test_put_refuses_broken_json_but_not_text(store, command):
     for text in ("[INFO] started", "{name} has left", "plain", "'{\"a\"'", '{"a": true}', "[1,]"):
         command("put", "k", text)
     command("put", "k", '{"a": 1', "--raw")
-    assert not caplog.records
     broken = ['{"a": 1', '{"a": true,}', "{a:1}", "{“a”: 1}", "[1, 2", "[1 2]", '// c\n{"a": 1}']
-    for count, text in enumerate([*broken, '```json\n{"a": 1}\n```'], 1):
-        command("put", "k", text)
-        assert (store["k"], caplog.text.count("not valid JSON")) == (text, count)
+    for text in [*broken, '```json\n{"a": 1}\n```']:
+        assert "not valid JSON" in command("put", "k", text, status=2)
+    assert store["k"] == '{"a": 1'

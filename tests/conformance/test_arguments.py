@@ -29,11 +29,20 @@ def test_a_task_refuses_a_region_that_does_not_place_it(shared, region):
 
 
 def test_a_harmless_setting_without_effect_is_reported(name):
-    with dsm.open(name, lock_timeout=5) as cluster:
-        with pytest.warns(RuntimeWarning, match="flush_delay has no effect"):
-            cluster.cache("users", store={}, flush_delay=5)
-        with pytest.warns(RuntimeWarning, match="lock_timeout=7 has no effect"):
-            dsm.open(name, lock_timeout=7).close()
+    with dsm.open(name, lock_timeout=5), pytest.warns(RuntimeWarning, match="7 has no effect"):
+        dsm.open(name, lock_timeout=7).close()
+
+
+async def ignore(_):
+    pass
+
+
+def test_callbacks_that_would_never_be_awaited_are_refused(shared, label):
+    with pytest.raises(dsm.UsageError, match="async def"):
+        shared.subscribe(ignore)
+    with pytest.raises(dsm.UsageError, match="async def"):
+        shared.region(label, consistency="eventual", conflict=ignore)
+    assert label not in shared.regions
 
 
 @pytest.mark.parametrize("metric", ["Counter", "Gauge", "Summary", "Histogram", "Info"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import pickle
 import signal
@@ -115,15 +114,3 @@ def test_write_without_a_majority_names_the_stopped_members(linked, label):
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
     assert all(f"`kill -CONT {pid}`" in str(caught.value) for pid in pids)
-
-
-@pytest.mark.parametrize(
-    ("members", "learners", "warnings"), [(1, 0, 1), (2, 0, 1), (3, 0, 0), (3, 1, 1), (4, 0, 1)]
-)
-def test_region_that_one_stopped_node_halts_warns_when_it_is_created(
-    linked, label, caplog, members, learners, warnings
-):
-    with caplog.at_level(logging.WARNING, "dsm_native"):
-        for _ in range(2):
-            linked.region(label, protocol="raft", replication_factor=members, learners=learners)
-    assert sum(f"{label!r} halts while node 0" in text for text in caplog.messages) == warnings
