@@ -36,7 +36,7 @@ def main():
     with dsm.Cluster(nodes=4, replication_factor=2) as cluster:
         accounts, journal = cluster.region("accounts"), cluster.region("journal")
         accounts.update(dict.fromkeys(range(ACCOUNTS), EACH))
-        cluster.map(transfer, range(4))  # what the killed worker was doing runs again elsewhere
+        cluster.map(transfer, range(4), retries=1)  # the killed worker's task runs again
         with accounts.transaction() as tx:
             balances = [tx[number] for number in range(ACCOUNTS)]
         print("workers killed:", len(cluster.failures()))

@@ -15,5 +15,5 @@ def visit(number):  # runs in worker processes, on all CPUs
     return pages.add("visits")
 
 
-answers = cluster.map(visit, range(1000))
+answers = cluster.map(visit, range(1000), retries=1)  # an item may run twice
 print(len(answers), "answers,", pages["visits"], "visits; number 500 took", pages["tries"], "tries")

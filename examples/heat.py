@@ -50,7 +50,7 @@ def main():
         ]
         for step in range(STEPS):
             old, new = grids[step % 2], grids[(step + 1) % 2]
-            cluster.map(work, [(step, band, old, new) for band in bands])
+            cluster.map(work, [(step, band, old, new) for band in bands], retries=1)
         shared = grids[STEPS % 2].snapshot()
         print(f"workers killed with SIGKILL inside a block: {len(cluster.failures())}")
         print("problems in shared memory:", cluster.check().problems)

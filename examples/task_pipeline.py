@@ -30,7 +30,7 @@ def summarize(values):
 
 def main():
     with dsm.Cluster(nodes=2) as cluster:
-        loading = cluster.executor(task_timeout=3, retries=0, memory_limit="500M")
+        loading = cluster.executor(task_timeout=3, memory_limit="500M")
         summaries = {}
         for source in ROWS:
             values = loading.submit(load, source)  # the array stays in shared memory

@@ -27,7 +27,7 @@ def main():
     folder = os.path.join(sysconfig.get_paths()["stdlib"], "email")
     paths = sorted(entry.path for entry in os.scandir(folder) if entry.name.endswith(".py"))
     with dsm.Cluster(nodes=4, replication_factor=2) as cluster:
-        cluster.map(count_file, paths)
+        cluster.map(count_file, paths, retries=1)
         totals = Counter()
         for (word, _path), count in cluster.region("counts").items():
             totals[word] += count

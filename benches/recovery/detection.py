@@ -56,6 +56,7 @@ def opened(**options: object) -> Iterator[dsm.Cluster]:
         for key in range(KEYS):
             cluster.default.put(key, value)
         yield cluster
+        cluster._close(waits=False)  # the victim's task is endless
 
 
 class Victim:
@@ -67,7 +68,7 @@ class Victim:
         self.work()
 
     def work(self) -> None:
-        task = self.cluster.submit(overwrite, None, node=VICTIM, retries=0)
+        task = self.cluster.submit(overwrite, None, node=VICTIM)
         deadline = time.monotonic() + TIMEOUT_S
         while not task.running() and time.monotonic() < deadline:
             time.sleep(0.001)

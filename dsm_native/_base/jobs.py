@@ -7,8 +7,6 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Mapping
 
-from dsm_native._base.log import warn
-
 # Slurm, PBS and Flux give each task of an array its own id. LSF and Grid Engine add an index.
 _VARIABLES = (
     ("SLURM_JOB_ID",),
@@ -34,16 +32,24 @@ def _describe(job: str) -> str:
     return f"in batch job {job!r}" if job else "outside any batch job"
 
 
-def warn_of_other_job(cluster: str, node_pid: int) -> None:
-    """In a submitter, warn once if a node was started in another job."""
-    with contextlib.suppress(OSError), open(f"/proc/{node_pid}/environ", "rb") as file:
+def _read_first_job(pid: int | str) -> str | None:
+    """Return the job in which a process was started, or None if that is unknown."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
         entries = (entry.partition("=") for entry in os.fsdecode(file.read()).split("\0"))
         variables = {name: value for name, _, value in entries}
-        # Each executed node has this variable, unless it has exited or changed its title.
-        if "PYTHONPATH" in variables and (theirs := find_job(variables)) != (own := find_job()):
-            warn(
-                "this process runs %s, but the nodes of cluster %r were started %s, so its tasks "
-                "get their variables, directory, CPUs and limits from there; %s",
-                _describe(own), cluster, _describe(theirs), PRIVATE_CLUSTER,
-                once=("other job", cluster),
-            )  # fmt: skip
+        # Each node has this variable, unless it has exited or changed its title.
+        if pid == "self" or "PYTHONPATH" in variables:
+            return find_job(variables)
+    return None
+
+
+def describe_other_job(cluster: str, node_pid: int) -> str:
+    """Return the error message for a submitter if a node runs in another job, or else ""."""
+    theirs, own = _read_first_job(node_pid), find_job()
+    if theirs in (None, own) or theirs == _read_first_job("self"):
+        return ""
+    return (
+        f"cannot submit a task to cluster {cluster!r}: this process runs {_describe(own)}, but "
+        f"the nodes were started {_describe(theirs or '')}, whose CPUs and limits the task would "
+        f"get; {PRIVATE_CLUSTER}"
+    )

@@ -3,10 +3,8 @@
 An open item belongs to a thread, and a node's thread outlives its tasks. When a task ends, its
 thread therefore settles the items that the task has left:
 
-    stopped     They are requeued, as after the death of the process.
-    failed      They stay open, but `task_done` prefers any other item. Requeuing them would let one
-                bad item fail all later tasks.
-    returned    They stay open, for a later task to acknowledge.
+    stopped or failed    They are requeued, as after the death of the process.
+    returned             They stay open, for a later task to acknowledge.
 
 A thread changes only its own entries, and adopts those of threads that have exited.
 An interrupted `settle` can be repeated.
@@ -45,11 +43,6 @@ def _adopt_orphans() -> None:
                 held[key] = thread, *entry[1:]
 
 
-def name_leftovers(taker: Taker) -> Taker:
-    """Return the key under which a queue lists the open claims of the taker's failed tasks."""
-    return taker[0], ("failed", taker[1])
-
-
 def note_failure() -> None:
     """Record that this thread's task has raised an exception, which a wrapper will return."""
     _adopt_orphans()
@@ -57,24 +50,20 @@ def note_failure() -> None:
         _failed.add(get_ident())
 
 
-def settle(is_stopped: bool, has_failed: bool) -> set[str]:
-    """Settle the items of this thread's task. Return the queues in which it failed with any."""
+def settle(has_failed: bool) -> None:
+    """Settle the items of this thread's task, which has returned, or has failed or was stopped."""
     _adopt_orphans()
-    has_failed, names = has_failed or get_ident() in _failed, set()
+    has_failed = has_failed or get_ident() in _failed
     for queue, table, taker, claim in _list_own():
-        if (is_stopped or has_failed) and claim in (claims := table.get(taker, ())):
-            claims.remove(claim)
-            if not claims:
-                del table[taker]
-            if not is_stopped:
-                table.setdefault(name_leftovers(taker), type(claims)()).append(claim)
-                names.add(queue.name)
-        if is_stopped:
+        if has_failed:
+            if claim in (claims := table.get(taker, ())):
+                claims.remove(claim)
+                if not claims:
+                    del table[taker]
             with contextlib.suppress(DSMError):  # it is acknowledged, or its queue is gone
                 queue._requeue(claim)
         del held[id(claim)]
     _failed.discard(get_ident())
-    return names
 
 
 call_in_child(held.clear)

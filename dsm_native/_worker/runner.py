@@ -13,7 +13,6 @@ from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import ending
-from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, importing
 from dsm_native._native import open_items
 from dsm_native._native import steady_time as time
@@ -23,12 +22,13 @@ from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._worker.exit import flush_output, list_write_back_caches
+from dsm_native._worker.initialized_places import InitializedPlaces
 from dsm_native.cluster.residents import Caretaker
 from dsm_native.exceptions import ClosedError, CodeMismatchError, CorruptError, DSMError
 from dsm_native.health.failures import DEATHS, MISSED, event_of
-from dsm_native.nodes import output, releases
+from dsm_native.nodes import output, releases, stacks
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
-from dsm_native.shipping import script
+from dsm_native.nodes.surroundings import Place, Surroundings, enter_place, read_place
 from dsm_native.shipping.namespaces import Namespaces
 from dsm_native.tasks import garbage, reuse
 from dsm_native.tasks.initializers import repeat_initializer
@@ -41,15 +41,17 @@ if TYPE_CHECKING:
     from dsm_native.tasks.deputies import Deputies, Main
 
 IDLE_SLICES = 20
+DECODED_MAX = 256  # surroundings
 SEND_RETRY_S = 0.01  # between attempts to send answers to a sender that was stopped
 
 
 Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answers
+Encoded = tuple[int, bytes]  # the codec and the payload of surroundings
 Reply = tuple[int, int, bytes]  # the kind of record, the codec and the payload
 
 
 class TaskRunner:
-    """Handles what the compiled endpoint does not: functions, large values, errors, settings."""
+    """Handles what the compiled endpoint does not: functions, large values and errors."""
 
     map_argument = staticmethod(reuse.map_argument)
 
@@ -59,15 +61,17 @@ class TaskRunner:
         self.payloads = Payloads(handle)
         self._release, self._deputy_main = release, deputy
         self._is_holding = False  # whether a stop waits for this node to release its objects
-        self._environments: dict[int, tuple[Any, NodeEnvironment]] = {}  # by sender, decoded
-        # By participant slot, with their settings.
+        self._decode = functools.lru_cache(DECODED_MAX)(self.payloads.decode)
+        # By participant slot, with their encoded surroundings.
         self._senders: dict[int, tuple[Any, Payloads]] = {}
         self._events = Reader(handle)
         self._caretaker = Caretaker(handle)
         self._deputies: list[Deputies] = []  # the first one is used
         self.endpoint = WorkerEndpoint(handle, node, self, relay)
         self.subtasks = Subtasks(self.endpoint)
-        self._environment: tuple[int, bytes] | None = None  # the settings in effect
+        self._served: Surroundings | None = None
+        self._places = InitializedPlaces(self.endpoint.set_up)
+        self._stack_report, self._is_reporting = stacks.create_report(), False
         # Answers that did not fit into a mailbox.
         self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._starting_reply_thread = threading.Lock()
@@ -78,11 +82,19 @@ class TaskRunner:
         self.due_initializers: deque[Any] = deque()  # in a deputy, those that its node has sent
         self._repeated: list[Namespaces] = []  # their globals may own resources
 
-    def _environment_of(self, sender: int) -> NodeEnvironment:
-        settings, known = self.endpoint.settings[sender], self._environments.get(sender)
-        if known is None or known[0] is not settings:
-            known = self._environments[sender] = settings, self.payloads.decode(*settings)
-        return known[1]
+    def _read_surroundings(self, encoded: Encoded) -> Surroundings:
+        surroundings: Surroundings = self._decode(*encoded)
+        return surroundings
+
+    def _find_place(self, surroundings: Surroundings, key: int, depth: int) -> Place:
+        _, _, initializer = self.endpoint.defined.get(key, (0, b"", 0))
+        return self._places.find_place(surroundings, initializer, depth > 0)
+
+    def can_share(self, encoded: Encoded, key: int, depth: int) -> bool:
+        """Return whether a task needs the directory and the variables that this process has."""
+        with contextlib.suppress(DSMError):  # `serve` reports it
+            return self._find_place(self._read_surroundings(encoded), key, depth) == read_place()
+        return True
 
     def _find_mismatch(self, environment: NodeEnvironment, any_installation: bool = False) -> str:
         if environment.submitter.is_bundled and not getattr(sys, "frozen", False):
@@ -92,32 +104,41 @@ class TaskRunner:
             )
         return self._release.admit(environment, any_installation)
 
-    def admit(self, sender: int) -> bool:
-        """Return whether to claim a task of another sender. `serve` then reports any error."""
+    def admit(self, encoded: Encoded) -> bool:
+        """Return whether to claim a task with other surroundings. `serve` reports any error."""
         handle = self.endpoint.handle
         if not self._is_holding:
             self._is_holding = True
             ending.set_holding(handle, ending.NODES, True)
         in_main = threading.current_thread() is threading.main_thread()
         with contextlib.suppress(Exception):
-            environment = self._environment_of(sender)
+            environment = self._read_surroundings(encoded).environment
             if in_main and self._release.must_wait(environment):
                 return False
-            if in_main and self._find_mismatch(environment):
-                from dsm_native.health.detection import unpacked
-
-                if unpacked(watching(handle))[1] != "none":
-                    releases.hand_over(handle.name, self.endpoint.node, environment)
-                    self.subtasks.leaving = True
-                    for cache in list_write_back_caches():
-                        cache._leave_saving_to_others()
-                    return False
+            if in_main and self._find_mismatch(environment) and self._is_replaceable():
+                releases.hand_over(handle.name, self.endpoint.node, environment)
+                self.subtasks.leaving = True
+                for cache in list_write_back_caches():
+                    cache._leave_saving_to_others()
+                return False
         return True
 
-    def serve(self, sender: int) -> None:
-        """Adopt the settings of the sender whose tasks run next."""
-        settings = self.endpoint.settings[sender]
-        environment = self._environment_of(sender)
+    def _is_replaceable(self) -> bool:
+        from dsm_native.health.detection import unpacked
+
+        return unpacked(watching(self.endpoint.handle))[1] != "none"
+
+    def serve(self, encoded: Encoded, key: int, depth: int, is_alone: bool) -> bool:
+        """Adopt the surroundings of a task. Return whether the directory or a variable has changed.
+
+        Args:
+            encoded: The surroundings.
+            key: That of the task's function.
+            depth: The task's nesting depth.
+            is_alone: Whether no other task is running. Otherwise `can_share` has admitted this one.
+        """
+        surroundings = self._read_surroundings(encoded)
+        environment = surroundings.environment
         if mismatch := self._find_mismatch(environment, any_installation=True):
             raise CodeMismatchError(
                 f"cannot run the task on node {self.endpoint.node} of cluster "
@@ -125,21 +146,28 @@ class TaskRunner:
                 "another task, with recovery='none', or if /dev/shm is full; submit the task "
                 "again, or restart the cluster"
             )
-        if settings != self._environment:  # processes of one program usually have equal settings
+        served = self._served
+        if served is None or served.environment != environment:
             flush_output()  # an unfinished line belongs to the previous sender
-            self._environment = None  # the next step may be interrupted
+            self._served = None  # the next step may be interrupted
             take_over(environment)
-            self._environment = settings
+        if not self._is_reporting and self._stack_report is not None:
+            self._stack_report.watch()  # it wraps the signal handlers that `take_over` has set
+            self._is_reporting = True
+        self._served = surroundings
+        is_changed = is_alone and enter_place(self._find_place(surroundings, key, depth))
         while self.due_initializers:  # an interrupted one stays due
-            owner, its_settings, (codec, payload, _), seconds = self.due_initializers[0]
-            self.endpoint.settings[owner] = its_settings
+            owner, its_surroundings, (codec, payload, _), seconds = self.due_initializers[0]
+            self.endpoint.surroundings[owner] = its_surroundings
             self._repeated.append(shared := Namespaces())
             decode = self._payloads_of((owner, 0, 0, 0)).decode
-            repeat_initializer(
-                functools.partial(shared.initialize, decode, codec, payload), seconds
-            )
-            open_items.settle(False, False)
+            with self._places.recording(-len(self._repeated), surroundings):
+                repeat_initializer(
+                    functools.partial(shared.initialize, decode, codec, payload), seconds
+                )
+            open_items.settle(False)
             self.due_initializers.popleft()
+        return is_changed
 
     def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
         """Run a task whose function is new or whose arguments are not one small value."""
@@ -179,10 +207,10 @@ class TaskRunner:
             self._deputies.append(Deputies(self.endpoint, self.subtasks, self._deputy_main, forget))
         self._deputies[0].run(origin, entry, key)
 
-    def find_program(self, sender: int) -> str:
-        """Identify the program for which a sender works. A deputy reports any error."""
+    def find_program(self, encoded: Encoded) -> str:
+        """Identify the program that has these surroundings. A deputy reports any error."""
         with contextlib.suppress(DSMError):
-            return self._environment_of(sender).submitter.token
+            return self._read_surroundings(encoded).environment.submitter.token
         return ""
 
     def record_initializer(self, key: int, seconds: float) -> None:
@@ -198,20 +226,10 @@ class TaskRunner:
 
     def settle_items(self, is_stopped: bool, has_failed: bool) -> None:
         """Settle the queue items that this thread's task has left open."""
-        for name in open_items.settle(is_stopped, has_failed):
-            warn(
-                "a task has failed between get() and task_done() of queue %r, so its item stays "
-                "unfinished until the worker exits; use `with queue.take() as item:` to requeue "
-                "it, or call task_done() under `except Exception` to drop it",
-                name, once=("open item", name, script.served().process),
-            )  # fmt: skip
-        for entry in open_items.held.copy().values() if is_stopped else ():
-            warn(
-                "a task was interrupted while another thread of its worker has an open item of "
-                "queue %r, which that thread's next task_done() will acknowledge; use "
-                "`with queue.take() as item:` in threads that outlive their task",
-                entry[1].name, once=("item of a thread", entry[1].name, script.served().process),
-            )  # fmt: skip
+        open_items.settle(is_stopped or has_failed)
+        # Another thread's item may be the task's too. Only an exit requeues it safely.
+        if is_stopped and open_items.held and self._is_replaceable():
+            self.subtasks.leaving = True
 
     def decode(self, origin: Origin, key: int, codec: int, payload: bytes) -> Any:
         """Decode the arguments of the function with this key."""
@@ -245,7 +263,9 @@ class TaskRunner:
         started, timed_count = time.monotonic(), self.subtasks.timed_count
         try:
             shared: Any = Namespaces()
-            shared.initialize(payloads.decode, codec, payload)
+            assert self._served is not None
+            with self._places.recording(setup, self._served):
+                shared.initialize(payloads.decode, codec, payload)
             # An initializer that uses nothing of the script does not affect how functions are
             # loaded.
             self.endpoint.functions[setup] = shared if shared.shared or shared.classes else None
@@ -253,7 +273,7 @@ class TaskRunner:
             if isinstance(error, KeyboardInterrupt) and self.endpoint.unwanted():
                 raise  # it targets this task; the next one reruns the initializer
             return failure(error)[1]
-        open_items.settle(False, False)  # its items belong to the worker, and not to the first task
+        open_items.settle(False)  # its items belong to the worker, and not to the first task
         if self.subtasks.timed_count == timed_count:  # or each deputy would need another one
             self.record_initializer(setup, time.monotonic() - started)
         return ""
@@ -261,14 +281,14 @@ class TaskRunner:
     def _payloads_of(self, origin: Origin) -> Payloads:
         """Return the codec for a task's sender, which knows that sender's temporary file."""
         sender = origin[0]
-        settings = self.endpoint.settings.get(sender)
+        encoded = self.endpoint.surroundings.get(sender)
         known = self._senders.get(sender)
-        if known is None or known[0] is not settings:
+        if known is None or known[0] is not encoded:
             payloads = Payloads(self.endpoint.handle, sender)
-            with contextlib.suppress(DSMError):  # large settings are deleted with their sender
-                if settings is not None and (spill := self.payloads.decode(*settings).spill):
+            with contextlib.suppress(DSMError):  # large surroundings are deleted with their sender
+                if encoded is not None and (spill := self._read_surroundings(encoded).spill):
                     payloads.spill = SpillFile(*spill)
-            known = self._senders[sender] = settings, payloads
+            known = self._senders[sender] = encoded, payloads
         return known[1]
 
     def answer(self, origin: Origin, result: Any) -> None:

@@ -118,7 +118,7 @@ def run(arguments: argparse.Namespace) -> int:
         tasks = [(top, height) for top in range(0, height, BAND)]
         killer = Killer(cluster, len(tasks))
         started = time.perf_counter()
-        cluster.map(draw, tasks, progress=killer)
+        cluster.map(draw, tasks, progress=killer, retries=1)
         together = time.perf_counter() - started
         drawn = picture.snapshot()
         problems = cluster.check().problems

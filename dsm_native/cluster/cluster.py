@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
@@ -243,7 +244,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         self._scheduler = Scheduler(self._handle, self._supervisor)
         self._supervisor.start_all()
         self._scheduler.start()
-        import dsm_native.tasks.executor  # noqa: F401 - while the nodes start
+        import dsm_native.tasks.startup  # noqa: F401 - while the nodes start
 
         self._scheduler.wait_until(self._supervisor.started, None)
 
@@ -255,7 +256,6 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         self._owner_pid = os.getpid() if handle.owner else 0
         self._detached = False
         self._is_visitor = False
-        self._is_exiting = False
         self._scheduler = None
         self._supervisor = None
         self._subtasks = None
@@ -384,7 +384,6 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         handle, scheduler, supervisor = self._handle, self._scheduler, self._supervisor
         if scheduler is not None and not scheduler.foreign:
             scheduler.stop()
-            self._log_unfinished(on_purpose=is_owner or not self._is_exiting)
         try:
             self._release_workers(stops=is_owner and not self._detached)
         finally:
@@ -412,19 +411,29 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
     def close(self) -> None:
         """Detach from the cluster. In the owner, also stop the nodes and remove the segments.
 
+        The call first waits for this process's tasks, except for detached ones and those whose
+        `result` has timed out. Ctrl-C cancels them, as does an exception in a `with` block.
+
         Views stay valid, and all other calls raise `ClosedError` afterwards. Closing twice is
         harmless. A task cannot close its node's own cluster, because all tasks share it. If
         detached tasks are unfinished, the owner only leaves, and the cluster stops after them.
         """
+        self._close(waits=not isinstance(sys.exception(), KeyboardInterrupt))
+
+    def _close(self, waits: bool) -> None:
         own = attached.own()
         if own is None or self._handle is not own._handle:
-            self._shut_down()
+            try:
+                if waits:
+                    self._finish_tasks()
+            finally:
+                self._shut_down()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.close()
+    def __exit__(self, _kind: object = None, error: object = None, _trace: object = None) -> None:
+        self._close(waits=error is None or (isinstance(error, SystemExit) and not error.code))
 
     def __repr__(self) -> str:
         state = "closed" if self.closed else "open"
@@ -514,11 +523,12 @@ def _close_all() -> None:
         return
     end_with_interpreter()
     for cluster in [*_closing.copy(), *cast(list[Cluster], attached.clusters())]:
+        with contextlib.suppress(KeyboardInterrupt):  # threads and handlers may have added tasks
+            cluster._finish_tasks(is_exit=True)
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
             cluster._end_caches()  # cache standbys must not inherit the cluster
             if not cluster._detached:
                 cluster._detached = cluster._handle.hand_over()  # attached processes may keep it
-        cluster._is_exiting = True
         cluster._shut_down()
     close_all()
 

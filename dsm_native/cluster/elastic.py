@@ -190,7 +190,7 @@ class Elastic(Tasks):
 
         Args:
             timeout: Seconds to wait for running tasks. A node that is still busy is then killed,
-                and its tasks are retried. Defaults to no limit.
+                and its tasks are lost unless they have retries. Defaults to no limit.
 
         Raises:
             UsageError: If called on a node of this cluster, or if `recovery="none"`.

@@ -130,8 +130,19 @@ class OpenedCluster(Cluster):
     def close(self) -> None:
         """Undo one call of `open`. The last such call detaches this process.
 
-        When the last process detaches, the cluster stops or starts to linger. Views stay valid.
+        That call first waits for this process's tasks, as `Cluster.close` does. When the last
+        process detaches, the cluster stops or starts to linger. Views stay valid.
         """
+        super().close()
+
+    def _close(self, waits: bool) -> None:
+        try:
+            if waits and self._open_count == 1:
+                self._finish_tasks()
+        finally:
+            self._undo_open()
+
+    def _undo_open(self) -> None:
         with _opening.get():
             self._open_count = max(0, self._open_count - 1)
             if self._open_count:

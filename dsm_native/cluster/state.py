@@ -25,7 +25,6 @@ class ClusterState:
     _handle: Handle
     _owner_pid: int  # 0 unless this object created the cluster and owns it
     _is_visitor: bool  # a visitor starts no nodes and keeps no ownerless cluster alive
-    _is_exiting: bool  # the exit of the process closes the cluster, not a call of `close`
     _regions: dict[str, Region]
     _caches: dict[str, Cache]
     _closed_caches: tuple[str, ...] = ()  # closing has saved these, or warned

@@ -20,7 +20,6 @@ from dsm_native._base.validation import check_flag, check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError, UsageError
-from dsm_native.health.log import WARNING, get_logger
 from dsm_native.regions.region import Region
 from dsm_native.shipping.import_guard import enclosing
 
@@ -47,7 +46,7 @@ class Tasks(Data):
         self,
         max_workers: Count | None = None,
         *,
-        retries: Count = 1,
+        retries: Count | None = None,
         task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
@@ -62,7 +61,7 @@ class Tasks(Data):
         self,
         max_workers: Count | None = None,
         *,
-        retries: Count = 1,
+        retries: Count | None = None,
         task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
@@ -76,7 +75,7 @@ class Tasks(Data):
         self,
         max_workers: Count | None = None,
         *,
-        retries: Count = 1,
+        retries: Count | None = None,
         task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
@@ -89,10 +88,10 @@ class Tasks(Data):
         """Create a `concurrent.futures.Executor` on the nodes. Several may be used at once.
 
         Args:
-            max_workers: The most tasks that run at once, apart from those placed with `at`.
-                Defaults to the number of nodes. The executor adds no nodes.
-            retries: How often a task runs again after its worker is lost. Use 0 for tasks that must
-                not repeat.
+            max_workers: The most tasks that run at once. Defaults to the number of nodes. The
+                executor adds no nodes.
+            retries: How often a task runs again after its worker is lost. By default it does not,
+                but a detached task resumes after a stop or restart of the cluster. 0 forbids that.
             task_timeout: Seconds after which a task's worker is killed and replaced. They count
                 from the start of the function, after initializers and imports.
             initializer: Runs once in each worker, before the executor's first task there.
@@ -117,7 +116,7 @@ class Tasks(Data):
         from dsm_native.tasks.settings import check_settings
 
         settings = check_settings(
-            retries=retries,
+            retries=0 if retries is None else retries,
             task_timeout=task_timeout,
             initializer=initializer,
             initargs=initargs,
@@ -136,7 +135,7 @@ class Tasks(Data):
         check_recovery(self._handle, settings)
         from dsm_native.residents.detached import detach_executor
 
-        return detach_executor(self, settings, result_ttl)
+        return detach_executor(self, settings, result_ttl, has_retries=retries is not None)
 
     def submit(
         self,
@@ -146,7 +145,7 @@ class Tasks(Data):
         node: Count | None = None,
         near: Any = None,
         region: Region | None = None,
-        retries: Count = 1,
+        retries: Count = 0,
         task_timeout: Duration | None = None,
         **kwargs: Any,
     ) -> TaskFuture[Result]:
@@ -172,6 +171,7 @@ class Tasks(Data):
 
         Raises:
             ClosedError: If the cluster is closed.
+            UsageError: If the nodes belong to another batch job.
         """
         submitter = self._shared_submitter(retries, task_timeout)
         if node is None and near is None and region is None:
@@ -188,7 +188,7 @@ class Tasks(Data):
         function: Callable[[Item], Result],
         items: Iterable[Item],
         *,
-        retries: Count = 1,
+        retries: Count = 0,
         progress: Callable[[int], None] | bool | None = None,
         task_timeout: Duration | None = None,
         return_exceptions: Literal[False] = False,
@@ -202,7 +202,7 @@ class Tasks(Data):
         second_items: Iterable[Any],
         /,
         *more_items: Iterable[Any],
-        retries: Count = 1,
+        retries: Count = 0,
         progress: Callable[[int], None] | bool | None = None,
         task_timeout: Duration | None = None,
         return_exceptions: Literal[False] = False,
@@ -214,7 +214,7 @@ class Tasks(Data):
         function: Callable[..., Result],
         items: Iterable[Any],
         *more_items: Iterable[Any],
-        retries: Count = 1,
+        retries: Count = 0,
         progress: Callable[[int], None] | bool | None = None,
         task_timeout: Duration | None = None,
         return_exceptions: bool,
@@ -225,7 +225,7 @@ class Tasks(Data):
         function: Callable[..., Any],
         items: Iterable[Any],
         *more_items: Iterable[Any],
-        retries: Count = 1,
+        retries: Count = 0,
         progress: Callable[[int], None] | bool | None = None,
         task_timeout: Duration | None = None,
         return_exceptions: bool = False,
@@ -233,8 +233,8 @@ class Tasks(Data):
         """Run `function(item)` for each item on the nodes, and wait for all results.
 
         Functions are serialized with cloudpickle, so lambdas and functions of `__main__` work.
-        Inside them, `dsm_native.current()` is this cluster. A killed worker is replaced and the
-        item that it was running runs again, so calls should be idempotent.
+        Inside them, `dsm_native.current()` is this cluster. A killed worker is replaced. The
+        item that it was running fails, unless it has `retries`.
 
         Args:
             function: The function to run.
@@ -253,21 +253,19 @@ class Tasks(Data):
         Raises:
             TaskTimeoutError: If an item's last attempt exceeds `task_timeout`.
             WorkerLostError: If an item loses its worker more than `retries` times.
-            Exception: Any exception of an item, with the remote traceback as its cause.
+            Exception: Any exception of an item, with the remote traceback as its cause and the
+                item's index in a note.
         """
         submitter = self._shared_submitter(retries, task_timeout)
-        from dsm_native._base.progress import Bar, one_by_one
+        from dsm_native._base.progress import open_progress
         from dsm_native.tasks.maps import lazy_supply, run_map
 
         iterables = (items, *more_items)
         total = min(map(length_hint, iterables))
         supply = lazy_supply(submitter, function, iterables, bool(progress), return_exceptions)
         on_failure = "return" if return_exceptions else "raise"
-        if progress is not True:
-            report = one_by_one(progress) if progress else None
-            return run_map(submitter, supply, total, report, on_failure)
-        with Bar(total) as bar:
-            return run_map(submitter, supply, total, bar.advance, on_failure)
+        with open_progress(progress, total) as advance:
+            return run_map(submitter, supply, total, advance, on_failure)
 
     def _get_scheduler(self) -> Scheduler:
         """Return this process's scheduler, creating it on first use. A forked child gets its own.
@@ -313,23 +311,14 @@ class Tasks(Data):
         except BaseException as error:
             errors.append(error)
 
-    def _log_unfinished(self, on_purpose: bool) -> None:
-        """Log the tasks of `submit` that end because this process leaves the cluster.
+    def _finish_tasks(self, is_exit: bool = False) -> None:
+        """Wait for this process's tasks. A worker does not, because its own node may have them."""
+        scheduler = self._scheduler
+        if scheduler is not None and attached.own() is None:
+            from dsm_native.tasks.finishing import finish_tasks, is_exit_normal
 
-        An owner or a caller of `close` ends them on purpose, so it logs only if the program has
-        configured a handler.
-        """
-        count = sum(len(submitter.futures) for submitter in list(self._submitters.values()))
-        if count and not (on_purpose and get_logger(WARNING) is None):
-            import logging
-
-            logging.getLogger("dsm_native").warning(
-                "cluster %r: %d unfinished tasks end with their submitter (pid %d); to let tasks "
-                "outlive it, use executor(detach=True)",
-                self.name,
-                count,
-                os.getpid(),
-            )
+            if not is_exit or is_exit_normal():
+                finish_tasks(scheduler, self._submitters.copy().values())
 
     def _shared_submitter(self, retries: Count, task_timeout: Duration | None) -> Submitter:
         if type(retries) is not int:

@@ -249,8 +249,6 @@ class EtcdQueue(Generic[Item]):
             self._store.count_done()
             return
         consumer = os.getpid(), Queue._consumer()
-        if consumer not in self._open_claims:
-            consumer = open_items.name_leftovers(consumer)
         claims = self._open_claims.get(consumer)
         if not claims:
             if any(pid != os.getpid() for pid, _ in list(self._open_claims)):

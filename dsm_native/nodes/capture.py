@@ -104,14 +104,6 @@ class Capture:
             if _has_started_process():
                 self._start_successor()
 
-    def is_redirected(self, number: int) -> bool:
-        """Return whether a task has replaced a descriptor with `dup2`, rather than closed it."""
-        try:
-            is_own = os.path.samestat(os.fstat(number), self._files[number])
-            return not is_own and os.get_inheritable(number)
-        except (OSError, KeyError):
-            return False
-
     def _deliver_forever(self) -> None:
         poller = unpatched("select", "poll")()
         poller.register(self._doorbell, select.POLLIN)

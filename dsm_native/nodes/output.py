@@ -25,7 +25,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from dsm_native import attached
-from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.forks import call_in_child
@@ -41,7 +40,6 @@ _streams: dict[int, str] = {}  # the identities of the current submitter's descr
 _handles: list[Handle] = []  # in a keeper, which has no current cluster
 _captures: list[Capture] = []  # at most one
 _wrappers: list[io.TextIOWrapper] = []  # those that `forward` has installed
-_bypassed: set[int] = set()  # redirected descriptors whose streams the current task has used
 _notified: set[int] = set()  # the submitters that know of lost output
 _substitutes = {1: 0, 2: 0}  # the client that last wrote for a dead submitter
 _borrowed: dict[tuple[int, int, str], _BorrowedFile] = {}  # by pid, number and identity
@@ -120,8 +118,6 @@ class _Forwarded(io.FileIO):
     def write(self, data: Any) -> int:
         for capture in _captures:
             capture.flush()  # that output is older
-            if capture.is_redirected(self.fileno()):
-                _bypassed.add(self.fileno())  # a warning here could reenter this stream
         _deliver(self.fileno(), bytes(data))
         return memoryview(data).nbytes
 
@@ -256,14 +252,6 @@ def flush() -> None:
             stream.flush()
         except Exception:  # a task has closed or detached it
             continue
-    if _bypassed:
-        with contextlib.suppress(MemoryError):
-            warn(
-                "a task has redirected descriptor 1 or 2, but print() still writes to the "
-                "submitter; also use contextlib.redirect_stdout or redirect_stderr",
-                once=("redirected", served().process),
-            )
-            _bypassed.clear()
 
 
 def close() -> None:

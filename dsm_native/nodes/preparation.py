@@ -1,10 +1,9 @@
 """The state that a node adopts from other processes, as a child of `multiprocessing` does.
 
-At its start, a node gets the interpreter's options, the environment, the working directory, and
-standard output and error (launch.py). Its standard input is empty. A submitter's first message adds
-`sys.path`, `sys.argv`, the identity of `__main__`, the key and start method of `multiprocessing`,
-the default cluster, the temporary file and the `Submitter`. The message is repeated if a new
-function finds them changed.
+At its start, a node gets the interpreter's options, and standard output and error (launch.py). Its
+standard input is empty. Each task adds its submitter's `sys.path`, `sys.argv`, identity of
+`__main__`, key and start method of `multiprocessing`, default cluster and `Submitter`. They are
+part of its surroundings (surroundings.py).
 
 A node is not a child of `multiprocessing`, so its tasks may start processes and pools.
 """
@@ -29,6 +28,7 @@ from dsm_native.nodes.launch import (
     make_absolute,
     module_path,
 )
+from dsm_native.nodes.reloads import Imports
 from dsm_native.shipping import script
 
 
@@ -41,7 +41,8 @@ class Submitter(NamedTuple):
     is_bundled: bool = False  # see `lacks_interpreter`
 
 
-_submitter: Submitter | None = None  # on a node, the one being served
+submitter: Submitter | None = None  # on a node, the one being served
+_imports: Imports | None = None  # unless `submitter` is another process
 
 
 class NodeEnvironment(NamedTuple):
@@ -55,7 +56,7 @@ class NodeEnvironment(NamedTuple):
     renewed: int  # see script.py
     cluster: str | None  # the name of the default cluster
     submitter: Submitter
-    spill: tuple[int, int, int, str] | None = None  # the address of the sender's SpillFile
+    spill: None = None  # unused, but the launches of earlier releases have this field
 
 
 def describe_submitter() -> Submitter:
@@ -66,17 +67,25 @@ def describe_submitter() -> Submitter:
 
 
 def _find_submitter() -> Submitter:
-    global _submitter
-    if _submitter is None:
-        _submitter = describe_submitter()
-    return _submitter
+    global submitter, _imports
+    found = submitter
+    if found is None or (_imports is not None and _imports.has_new_code()):
+        imports = Imports()
+        submitter = found = describe_submitter()
+        _imports = imports
+    return found
 
 
 def forget_submitter() -> None:
     """Count as a new submitter from now on, for which the nodes check their modules again."""
-    global _submitter
+    global submitter
     if attached.own() is None:  # a task's child continues to work for the task's submitter
-        _submitter = None
+        submitter = None
+
+
+def works_for_another() -> bool:
+    """Return whether this process submits on behalf of another, as a node or a resident does."""
+    return submitter is not None and _imports is None
 
 
 def current_environment() -> NodeEnvironment:
@@ -105,53 +114,17 @@ def describe_environment(submitter: Submitter, cluster: str | None) -> NodeEnvir
     )
 
 
-class Watch:
-    """Detects changes of this process's state since it was last sent to the nodes."""
-
-    def __init__(self) -> None:
-        self._sent: NodeEnvironment | None = None
-        self._seen: tuple[list[str], bool, int, int, Submitter | None] | None = None
-        self.newest = 0
-
-    def is_due(self, function: int) -> bool:
-        """Return whether `take_changes` is worth its cost of some microseconds."""
-        return function > self.newest or self._seen != self._glance()
-
-    @staticmethod
-    def _glance() -> tuple[list[str], bool, int, int, Submitter | None]:
-        return (
-            sys.path,
-            hasattr(sys.modules.get("multiprocessing"), "get_start_method"),
-            script.renewed,
-            attached.opened,
-            _submitter,
-        )
-
-    def take_changes(self, function: int) -> NodeEnvironment | None:
-        """Return the state that the nodes need before this function, or None if they have it."""
-        path, forks, renewed, opened, _ = self._glance()
-        # A recorded None would hide the next `forget_submitter`.
-        self._seen = [*path], forks, renewed, opened, _find_submitter()
-        self.newest = max(self.newest, function)
-        previous, self._sent = self._sent, current_environment()
-        return None if self._sent == previous else self._sent
-
-    def mark_unsent(self) -> None:
-        """Record that the state could not be sent."""
-        self._sent, self.newest = None, 0
-
-
 def take_over(state: NodeEnvironment) -> None:
     """On a node, adopt a submitter's state."""
-    global _submitter
-    if _submitter is not None and _submitter.token != state.submitter.token:
+    global submitter, _imports
+    if submitter is not None and submitter.token != state.submitter.token:
         with warnings.catch_warnings():
             pass  # this resets the record of shown warnings, which the new submitter has not seen
-    _submitter = state.submitter
+    submitter, _imports = state.submitter, None
     sys.path[:] = state.path if PACKAGE_PARENT in state.path else [*state.path, PACKAGE_PARENT]
     sys.argv[:] = state.arguments
     script.serve(state.main, state.renewed)
-    output.serve_streams(_submitter.token.rpartition(":")[2])
+    output.serve_streams(submitter.token.rpartition(":")[2])
     attached.set_caller(state.cluster)
     if state.variable is None:
         os.environ.pop("PYTHONPATH", None)

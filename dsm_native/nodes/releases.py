@@ -3,7 +3,8 @@
 A node outlives the application's processes, so its modules may be from an earlier release. It
 records the file of each module that it imports. Before it claims a submitter's first task, it
 checks that those files are unchanged and that the submitter's `sys.path` leads to them. Each import
-is checked once per submitter, so consecutive tasks cost nothing.
+is checked once per submitter, so consecutive tasks cost nothing. A process counts as a new
+submitter after it has reloaded a module (reloads.py).
 
 On a mismatch, the node writes a handover file and exits. The unclaimed task is queued again and
 loses no retry. The successor reads the file and executes the submitter's interpreter, with its
@@ -22,19 +23,15 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
-from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
 from dsm_native._native import steady_time as time
 from dsm_native.nodes.launch import find_installation, python_path
-from dsm_native.nodes.lifetimes import RECOVER_FROM
 from dsm_native.nodes.preparation import NodeEnvironment
-from dsm_native.nodes.thread_limits import NUMBA, THREADS
-from dsm_native.shipping import import_guard
+from dsm_native.nodes.surroundings import NODE_VARIABLES
 
 RESERVED_S = 1.0  # how long a successor waits for the submitter that it was started for
 SUBMITTERS_MAX = 1024  # a forgotten submitter is only checked again
 _HANDOVER = "DSM_NATIVE_HANDOVER"  # carries the reservation across `exec`
-_NODE_VARIABLES = (*THREADS, NUMBA, import_guard.WITHIN, RECOVER_FROM)
 
 _Signature = tuple[int, int, int, int]
 
@@ -163,7 +160,7 @@ class Release:
         """Record that this submitter's tasks run next and return "", or return the mismatch.
 
         `any_installation` is for a node that cannot restart. Only the imported modules must then
-        match, and a process that the node already serves only gets a warning.
+        match.
         """
         submitter = environment.submitter
         token, count = submitter.token, len(self._recorder.imports)
@@ -176,24 +173,13 @@ class Release:
             if not any_installation and submitter.installation != self._installation:
                 return f"the node runs {self._installation}, not {submitter.installation}"
             if difference := self._find_difference(environment):
-                if not (any_installation and self._is_renewed(token)):
-                    return difference
-                warn(
-                    "a node continues with old code, because it cannot restart: %s. Restart its "
-                    "cluster, and do not use recovery='none'",
-                    difference, once=difference,
-                )  # fmt: skip
+                return difference
         if len(self._checked) >= SUBMITTERS_MAX:
             del self._checked[next(iter(self._checked))]
         self._checked[token], self._current = count, token
         if token == self._reserved_for:
             self._reserved_for = ""
         return ""
-
-    def _is_renewed(self, token: str) -> bool:
-        """Return whether a process that the node serves has asked for another comparison."""
-        pids = {known.partition(":")[0] for known in [*self._checked]}
-        return token not in self._checked and token.partition(":")[0] in pids
 
     def _find_difference(self, environment: NodeEnvironment) -> str:
         submitter, recorder = environment.submitter, self._recorder
@@ -264,7 +250,7 @@ def follow_handover(cluster: str, node: int) -> None:
             command, directory, variables = pickle.load(file)
     except (OSError, EOFError, pickle.UnpicklingError):  # the writer may have been killed
         return
-    variables |= {name: os.environ[name] for name in _NODE_VARIABLES if name in os.environ}
+    variables |= {name: os.environ[name] for name in NODE_VARIABLES if name in os.environ}
     with contextlib.suppress(OSError):
         os.chdir(directory)
     with contextlib.suppress(OSError):  # the submitter's interpreter has been deleted

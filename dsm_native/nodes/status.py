@@ -19,6 +19,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open, process_alive
 from dsm_native.health.failures import recorded
 from dsm_native.nodes.restart import describe_exit
+from dsm_native.nodes.stacks import WorkerStack
 from dsm_native.nodes.task_errors import Ended
 
 EXIT_S = 2.0  # a death is announced before the kernel has freed the process's memory
@@ -88,10 +89,20 @@ class NodeStatus:
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
         self._watches: dict[int, ExitWatch] = {}  # by node
+        self._stacks: dict[int, WorkerStack] = {}  # by node
 
     def watch(self, node: int, pid: int) -> None:
         """Prepare for the exit of a process that is about to get tasks."""
         self._watches[node] = ExitWatch(identify_process(pid))
+
+    def watch_stack(self, node: int, pid: int) -> None:
+        """Prepare to read the stack of a process that is about to get tasks."""
+        self._stacks[node] = WorkerStack(pid)
+
+    def capture_stack(self, node: int) -> None:
+        """Record the stack of a process that is about to be killed for a timeout."""
+        if (stack := self._stacks.get(node)) is not None:
+            stack.capture()
 
     def ended(self, node: int, pid: int) -> Ended:
         """Describe the exit of a process that has stopped serving. This may wait briefly."""
@@ -99,7 +110,9 @@ class NodeStatus:
         if watch is None or watch.process[0] != pid:
             watch = ExitWatch(identify_process(pid))
         code = watch.await_code(lambda: self._read_record(node, pid))
-        return Ended(node, pid, describe_exit(code))
+        stack = self._stacks.pop(node, None)
+        text = stack.describe() if stack is not None and stack.pid == pid else ""
+        return Ended(node, pid, describe_exit(code), stack=text)
 
     def _read_record(self, node: int, pid: int) -> int | None:
         for event in reversed(list(recorded(self._handle))):

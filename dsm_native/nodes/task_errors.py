@@ -19,6 +19,7 @@ class Ended:
     ending: str  # how the process exited, if that is known
     why: str = ""  # why no process replaces it
     is_cluster_down: bool = False  # an ownerless cluster cannot start its first node
+    stack: str = ""  # the result of `WorkerStack.describe`
 
     def __str__(self) -> str:
         return f"node {self.node} (pid {self.pid}; {self.ending or 'it has ended'})"
@@ -34,17 +35,24 @@ def interrupted(index: int, name: str) -> KeyboardInterrupt:
     return KeyboardInterrupt(f"task {index} of {name}() was interrupted by its caller")
 
 
-def lost(task: Task, last: Ended, is_bystander: bool) -> BaseException:
-    """Return the exception for a task that lost its process too often."""
-    name = name_of_task(task.receiver, task.function)
-    if task.retries == DISOWNED:
-        return interrupted(task.index, name)
+def describe_loss(task: Task, last: Ended, is_bystander: bool) -> str:
+    """Say how a task has lost its process."""
     why = f"; it ran for longer than task_timeout={task.timeout:g} s" if task.is_late else ""
     if is_bystander:
         why = "; that process was killed to stop another task"
+    times = "on" if task.tries <= 1 else f"{task.tries} times, last on"
+    name = name_of_task(task.receiver, task.function)
+    return f"task {task.index} of {name}() was lost {times} {last}{why}"
+
+
+def lost(task: Task, last: Ended, is_bystander: bool) -> BaseException:
+    """Return the exception for a task that has lost its process and has no retry left."""
+    if task.retries == DISOWNED:
+        return interrupted(task.index, name_of_task(task.receiver, task.function))
+    remedy = "" if task.retries else ", so pass retries= if it is safe to run again"
+    stack = "" if is_bystander else last.stack
     return (TaskTimeoutError if task.is_late else WorkerLostError)(
-        f"task {task.index} of {name}() was lost {task.tries} times, last on {last}{why}; "
-        f"retries={task.retries}",
+        f"{describe_loss(task, last, is_bystander)}; retries={task.retries}{remedy}{stack}",
         pid=last.pid,
         ending=last.ending,
     )

@@ -2,7 +2,8 @@
 
 A *user* of an actor is a process that has called it or passed a class for it, or the main process
 of the latter. Each has a key in PROGRESS (actor_records.py). An actor with a live user keeps its
-process and its state. The process that has the other code then logs a warning.
+process and its state, and the process that has the other code gets CodeMismatchError. The exception
+is the reload of a server: the actor follows the newer workers of the master that has all its users.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import contextlib
 import os
 import pickle
 import signal
+from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.unit import is_worker
@@ -18,11 +20,11 @@ from dsm_native._lifetime.proc import Stat
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native.exceptions import DSMError
+from dsm_native.exceptions import CodeMismatchError, DSMError
 from dsm_native.nodes.status import Process, identify_process
 from dsm_native.regions.hidden import cached_region, versioned
-from dsm_native.residents import actor_code, exits
-from dsm_native.residents.actor_records import IDENTITY, NAMED, PROGRESS, has_creator
+from dsm_native.residents import actor_code, exits, registry
+from dsm_native.residents.actor_records import IDENTITY, NAMED, PROGRESS, redefine
 from dsm_native.residents.registry import LAUNCHES, Resident
 from dsm_native.residents.storage import swap
 
@@ -58,21 +60,39 @@ def add_user(handle: Handle, record: Resident) -> None:
             swap(cached_region(handle, PROGRESS), key, 0, 0)
 
 
-def _has_other_user(handle: Handle, record: Resident) -> bool:
+def _list_other_users(handle: Handle, record: Resident) -> set[Process]:
     actor = bytes.fromhex(record.id)
-    for key in cached_region(handle, PROGRESS):
-        if type(key) is bytes and key[IDENTITY.size :] == actor:
-            process = IDENTITY.unpack_from(key)[:2]
-            is_other = process != process_self() and process_alive(*process)
-            if is_other and not is_worker(process[0], handle.name):
-                return True
-    return has_creator(record)
+    keys = [key for key in cached_region(handle, PROGRESS) if type(key) is bytes]
+    users = {IDENTITY.unpack_from(key)[:2] for key in keys if key[IDENTITY.size :] == actor}
+    users = {one for one in users if one != process_self() and not is_worker(one[0], handle.name)}
+    return {one for one in {*users, _find_creator(record)} if process_alive(*one)}
+
+
+def _find_creator(record: Resident) -> Process:
+    pid, ticks, _ = IDENTITY.unpack(bytes.fromhex(record.launch_key))
+    return pid, ticks
+
+
+def _may_replace(handle: Handle, record: Resident) -> bool:
+    """Return whether the actor has no user, apart from this process's master and older workers."""
+    users, master = _list_other_users(handle, record), _find_main_process()
+    if not users:
+        return True
+    for pid, _ in users - {master}:
+        with contextlib.suppress(OSError):  # it has just exited
+            if Stat(pid).parent != master[0]:
+                return False
+    return master != process_self() and _find_creator(record)[1] < process_self()[1]
 
 
 def stop_if_outdated(
     handle: Handle, key: str, record: Resident, definitions: actor_code.Definitions
 ) -> bool:
-    """Compare a running actor's code with this process's. Return whether its process has ended."""
+    """Compare a running actor's code with this process's. Return whether its process has ended.
+
+    Raises:
+        CodeMismatchError: If the code differs, and the actor cannot restart.
+    """
     data = cached_region(handle, LAUNCHES).get(record.launch_key)
     if data is None:  # another process has replaced it
         return True
@@ -80,22 +100,29 @@ def stop_if_outdated(
     change = actor_code.find_changed_definition(launch.definitions, definitions)
     if not (change := change or actor_code.find_changed_module(launch.modules or {})):
         return False
-    is_used = _has_other_user(handle, record)
     name, pid = key.removeprefix(NAMED), record.process[0]
+    may_replace = _may_replace(handle, record)
     if not process_alive(*record.process):
         return True
-    if not is_used and record.next_definition:
+    if not (may_replace and record.next_definition):
+        raise CodeMismatchError(
+            f"cannot open actor {name!r}: it runs another version of {change}, and is still in "
+            f"use; call stop_actor({name!r}) to replace it, or omit the class to use that version"
+        )
+    if _take_next_definition(handle, key, record.launch_key):
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, signal.SIGTERM)
             warn("actor %r restarts and loses its state, because %s has changed", name, change)
-            exits.await_exit([record.process], EXIT_S)
-        if not process_alive(*record.process):
+    exits.await_exit([record.process], EXIT_S)
+    return True
+
+
+def _take_next_definition(handle: Handle, key: str, outdated: str) -> bool:
+    """Replace the actor's outdated launch. Return False if another process has done that."""
+    while True:
+        record, version = registry.read(handle, key)
+        if record is None or record.launch_key != outdated:
+            return False
+        changes: Any = {"definition": record.next_definition, "next_definition": ()}
+        if redefine(handle, key, record, version, **changes):
             return True
-    warn(
-        "actor %r keeps running another version of %s, because it is still in use; to update it, "
-        "call stop_actor, or send SIGTERM to process %d after its creator has exited",
-        name,
-        change,
-        pid,
-    )
-    return False

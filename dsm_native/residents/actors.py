@@ -14,7 +14,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.arrays.shared_views import refer
-from dsm_native.exceptions import ClosedError, KeyNotFoundError, UsageError
+from dsm_native.exceptions import ClosedError, CodeMismatchError, KeyNotFoundError, UsageError
 from dsm_native.nodes.preparation import current_environment
 from dsm_native.nodes.relay import start_relay
 from dsm_native.regions.hidden import cached_region
@@ -122,6 +122,9 @@ def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | Non
     wanted = Resident(actor_id, name_of(cls), process_self() if name is None else NO_PROCESS)
     try:
         record = _open(handle, key, wanted, (cls, tuple(args), dict(kwargs)))
+    except CodeMismatchError:
+        _offered.get(handle).pop(key, None)  # so that the next call compares again
+        raise
     except BaseException as error:
         # Other processes may be waiting for a named actor, so it survives Ctrl-C in this one.
         if not handle.closed and (name is None or isinstance(error, Exception)):

@@ -20,7 +20,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native import attached
 from dsm_native._base.background import run_step
-from dsm_native._base.log import warn
+from dsm_native._base.jobs import describe_other_job
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_count, check_flag
@@ -33,9 +33,11 @@ from dsm_native.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.launch import make_absolute
 from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes
-from dsm_native.nodes.preparation import NodeEnvironment, current_environment
+from dsm_native.nodes.preparation import NodeEnvironment, current_environment, works_for_another
 from dsm_native.nodes.relay import start_relay
 from dsm_native.nodes.stopping import may_start
+from dsm_native.nodes.surroundings import Place, read_place
+from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import messages, registry
 from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, WAIT_S, ResidentFuture
@@ -46,7 +48,13 @@ from dsm_native.residents.keeper_records import (
     revive_keepers,
 )
 from dsm_native.residents.ledger import Call, Ledger, find_ledger, new_id, open_ledger, program_of
-from dsm_native.residents.programs import Program, describe_program, publish_launch, record_command
+from dsm_native.residents.programs import (
+    Program,
+    describe_program,
+    encode_variables,
+    publish_launch,
+    record_command,
+)
 from dsm_native.residents.resumption import resume_held_tasks
 from dsm_native.residents.shared_parts import Part
 from dsm_native.shipping.definitions import renew
@@ -226,16 +234,22 @@ class _Watcher:
 _watcher_of = PerHandle(_Watcher).get
 
 
-def _warn_of_ignored_chunks(fn: Any, iterables: tuple[Iterable[Any], ...], chunksize: Any) -> None:
+def _refuse_chunks(fn: Any, iterables: tuple[Iterable[Any], ...], chunksize: Any) -> None:
     if (size := as_integer(chunksize)) and size > 1:
         from dsm_native.tasks.chunk_input import has_sharing_chunk
 
         if is_mutable(fn) or has_sharing_chunk(iterables, size):
-            warn(
-                "map() of a detached executor ignores chunksize, so each item gets its own copy of "
-                "the callable and of shared objects; to share them, submit a list as one task",
-                once="detached chunks",
+            raise UsageError(
+                "cannot map with chunksize on a detached executor: each item would get its own "
+                "copy of the callable and of shared objects; submit a list as one task"
             )
+
+
+def _refuse_other_job(handle: Handle) -> None:
+    for entry in () if handle.owner or works_for_another() else handle.participants(clients=False):
+        is_node = entry["kind"] == "node" and entry["alive"]
+        if is_node and (message := describe_other_job(handle.name, entry["pid"])):
+            raise UsageError(message)
 
 
 class DetachedExecutor(futures.Executor):
@@ -249,6 +263,7 @@ class DetachedExecutor(futures.Executor):
         self._cluster, self._result_ttl, self._settings = cluster, result_ttl, settings
         self._encoded_settings: tuple[bytes, Part] | None = None
         self._launch: tuple[NodeEnvironment, str, Program, bytes] | None = None
+        self._variables: tuple[tuple[str, Place], tuple[str, bytes]] | None = None
         self._ids = PerProcess(set[str])  # of the tasks that may be unfinished
         self._prune_at = _IDS_PRUNED_AT
         self._is_shut_down = False
@@ -273,7 +288,8 @@ class DetachedExecutor(futures.Executor):
 
         Raises:
             RuntimeError: If `shutdown` was called.
-            UsageError: If `fn` is not callable, or an argument is the future of another executor.
+            UsageError: If `fn` is not callable, an argument is the future of another executor, or
+                the nodes belong to another batch job.
             StoreFullError: If the cluster has no space for the call. The task is not accepted.
             ClosedError: If the cluster is closed.
             Exception: Any error from pickling the function or its arguments.
@@ -288,11 +304,20 @@ class DetachedExecutor(futures.Executor):
         body = call_copying(messages.encode, handle, (fn, *arguments), views=_refuse_shared)
         digest, settings = self._encode_settings()
         retries, limit = self._settings["retries"], self._settings["memory_limit"]
-        call = Call(name_of(fn), retries, limit, inputs, attached.own() is not None, digest)
-        ledger, program = open_ledger(handle), self._publish_launch(handle)
+        ledger, program, place = open_ledger(handle), self._publish_launch(handle), read_place()
+        variables, launches = (
+            self._encode_variables(program, place),
+            cached_region(handle, registry.LAUNCHES),
+        )
+        call = Call(name_of(fn), retries or 0, limit, inputs, attached.own() is not None, digest)
+        call = call._replace(
+            resumes=retries is None, directory=place.directory, variables=variables[0]
+        )
         future: DetachedFuture[Result] = DetachedFuture(handle, new_id(program, ledger.id_shift))
+        launches.put(*variables)
         ledger.accept(future.id, self._result_ttl, call, settings, body)
         try:
+            launches.put(*variables)  # the keeper may have found them unused (keeper.py)
             ensure_keeper(ledger, program)
             future._watch()
         except Exception:
@@ -321,7 +346,7 @@ class DetachedExecutor(futures.Executor):
             fn: The function.
             iterables: One iterable per parameter of `fn`.
             timeout: Seconds from this call until the iterator raises TimeoutError.
-            chunksize: Has no effect. A warning is logged if chunks could give other results.
+            chunksize: Has no effect, and is refused if chunks could give other results.
             buffersize: The most tasks that are submitted before their results are taken. By
                 default, the iterables are consumed at once.
 
@@ -333,7 +358,7 @@ class DetachedExecutor(futures.Executor):
         """
         size = None if buffersize is None else check_count("buffersize", buffersize, 1, 1 << 30)
         end = deadline_of(timeout)
-        _warn_of_ignored_chunks(fn, iterables, chunksize)
+        _refuse_chunks(fn, iterables, chunksize)
         calls = itertools.starmap(functools.partial(self.submit, fn), zip(*iterables, strict=False))
         waiting = deque(itertools.islice(calls, size))
 
@@ -349,6 +374,12 @@ class DetachedExecutor(futures.Executor):
 
         return results()
 
+    def _encode_variables(self, program: str, place: Place) -> tuple[str, bytes]:
+        known = self._variables
+        if known is None or known[0] != (program, place):
+            known = self._variables = (program, place), encode_variables(program, place.variables)
+        return known[1]
+
     def _encode_settings(self) -> tuple[bytes, Part]:
         """Pickle the settings once, with a digest. Only nodes unpickle the initializer."""
         if self._encoded_settings is None:
@@ -359,7 +390,9 @@ class DetachedExecutor(futures.Executor):
                     functools.partial(settings.initializer, *settings.initargs),
                     views=_refuse_shared,
                 )
-            settings = settings._replace(initializer=None, initargs=(), memory_limit=None)
+            settings = settings._replace(
+                retries=settings.retries or 0, initializer=None, initargs=(), memory_limit=None
+            )
             data = pickle.dumps((settings, initializer), 5)
             digest = hashlib.blake2b(data, digest_size=16).digest()
             is_shared = len(data) > _INLINE_SETTINGS_BYTES
@@ -372,6 +405,7 @@ class DetachedExecutor(futures.Executor):
         environment = current_environment()
         launch = self._launch
         if launch is None or launch[0] != environment:
+            _refuse_other_job(handle)
             if attached.own() is None:
                 start_relay(handle)  # for output and the log of failures
                 ensure_guard(handle, starts=True)
@@ -420,10 +454,14 @@ class DetachedExecutor(futures.Executor):
         raise UsageError("cannot place a detached task on a node; use an executor without detach")
 
 
-def detach_executor(cluster: Any, checked: TaskSettings, result_ttl: float) -> DetachedExecutor:
-    """Return a detached executor with these settings."""
+def detach_executor(
+    cluster: Any, checked: TaskSettings, result_ttl: float, has_retries: bool
+) -> DetachedExecutor:
+    """Return a detached executor with these settings. `has_retries` is False for the default."""
     limit = checked.memory_limit and MemoryLimit(checked.memory_limit, urandom(8))
     settings = {**checked._asdict(), "memory_limit": limit}
+    if not has_retries:
+        settings["retries"] = None
     return DetachedExecutor(cluster, result_ttl, settings)
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -57,14 +55,10 @@ def load_call(task_id: str) -> Loaded:
 
 
 class Runner:
-    """The function that the keeper submits. It has the name of the user's function.
+    """The function that the keeper submits. It has the name of the user's function."""
 
-    Args:
-        directory: The working directory of a task from an earlier deployment.
-    """
-
-    def __init__(self, name: str, directory: str | None) -> None:
-        self.__qualname__, self._directory = name, directory
+    def __init__(self, name: str) -> None:
+        self.__qualname__ = name
 
     def __call__(self, loaded: Loaded, *_gates: None) -> None:
         """Run the call, unless the task has an outcome."""
@@ -73,7 +67,7 @@ class Runner:
             if not _start(ledger, task_id, call):
                 return
             try:
-                result = run() if self._directory is None else _run_in(self._directory, run)
+                result = run()
                 kind, data = RESULT, call_copying(pickled, attach_clocks(ledger.handle, result))
             except BaseException as error:
                 note_failure()
@@ -83,15 +77,6 @@ class Runner:
         finally:
             if ledger.is_own():  # a child that the function forked may return here too
                 ledger.requeue(task_id)
-
-
-def _run_in(directory: str, run: Callable[[], Any]) -> Any:
-    """Make a call in a directory, if that exists. The node also runs the new deployment's tasks."""
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):
-            if os.getcwd() != directory:  # a waiting task of the program may have entered it
-                stack.enter_context(contextlib.chdir(directory))
-        return run()
 
 
 def finish_and_log(ledger: Ledger, task_id: str, name: str, kind: int, data: bytes) -> None:
@@ -106,11 +91,11 @@ def _start(ledger: Ledger, task_id: str, call: Call) -> bool:
     start_recording(ledger.handle)
     ledger.excuse(task_id)
     while (state := ledger.read_pending(task_id)) is not None:
-        if state.attempts > call.retries:
-            raise WorkerLostError(
-                f"detached task {task_id} of {call.name}() was lost {state.attempts} times, with "
-                f"its keeper or its worker; retries={call.retries}"
-            )
+        loss = f"detached task {task_id} of {call.name}() was lost {state.attempts} times"
+        if not call.may_start(state):
+            raise WorkerLostError(f"{loss}, with its keeper or its worker; retries={call.retries}")
         if ledger.start(task_id, state, call.name):
+            if state.attempts:
+                log_in_client(ledger.handle, f"{loss}, and runs again; retries={call.retries}")
             return True
     return False

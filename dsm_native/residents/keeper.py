@@ -9,15 +9,20 @@ A task that needs the result of another one depends on that task's *gate*. This 
 data, which the keeper completes when the ledger has the outcome.
 
 If the keeper is killed, the nodes interrupt its running tasks. Its successor waits until they have
-stopped and submits them again, which uses one retry. The stop of a unit uses none.
+stopped and submits them again, which needs a retry. The stop of a unit uses none.
 
 The keeper leaves when it has no task. It deletes its record and then reads the calls, while a
 submitter stores its call and then reads the record. One of them therefore sees the other.
+
+The keeper enters the directory and the variables of each call before it submits that. It deletes
+unused variables only if they have the version that it read before the calls. A submitter writes
+them again after it has stored its call.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections import deque
 from concurrent import futures
 from functools import partial
@@ -38,6 +43,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root
+from dsm_native.nodes.surroundings import Place, encode_place, enter_place, read_place
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import registry
 from dsm_native.residents.detached_run import OnNode, Runner, finish_and_log, load_call
@@ -45,8 +51,8 @@ from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
 from dsm_native.residents.keeper_records import inboxes
 from dsm_native.residents.ledger import Call, open_ledger
-from dsm_native.residents.programs import read_program
-from dsm_native.residents.storage import use_headroom
+from dsm_native.residents.programs import list_variables, read_program, read_variables
+from dsm_native.residents.storage import swap, use_headroom
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.submitter import Submitter
 
@@ -71,7 +77,8 @@ class Keeper:
         self._inbox = inboxes.get(self._handle, program)
         self._finished = FinishedTasks(self._handle)
         self._launch_version, self._scanned_at = 0, 0.0
-        self._directory: str | None = None  # the program's, unless it is that of the launch
+        self._launch_place, self._program_directory = read_place(), b""
+        self._variables: dict[str, str] = {}  # the key of each submitted task's
         self._submitters: dict[bytes, Submitter] = {}  # by the digest of their settings
         self._unsubmitted: dict[str, None] = {}
         self._submitted: dict[str, TaskFuture[None]] = {}
@@ -84,6 +91,7 @@ class Keeper:
         while registry.claim(self._handle, self._key, self._program):
             registry.update_own(self._handle, self._key, failed_starts=0)
             self._serve()
+            run_step(self._handle, "scan the detached tasks", self._scan)
             _, version = registry.read(self._handle, self._key)
             registry.write(self._handle, self._key, version, None)
             if next(self._ledger.unfinished(self._program), None) is None:
@@ -126,10 +134,7 @@ class Keeper:
     def _submit_new(self) -> None:
         now = time.monotonic()
         if now - self._scanned_at >= SCAN_INTERVAL_S + len(self._submitted) * SCAN_S_PER_TASK:
-            found = set(self._ledger.unfinished(self._program)) - self._submitted.keys()
-            self._unsubmitted.update(dict.fromkeys(sorted(found)))
-            for task_id in filter(self._ledger.is_running, found):
-                self._inherit(task_id)
+            self._scan()
             self._scanned_at = now
         occupied = self._find_occupied()
         for task_id in list(self._unsubmitted):
@@ -154,6 +159,21 @@ class Keeper:
                     future.add_done_callback(partial(self._on_done, task_id))
             del self._unsubmitted[task_id]
 
+    def _scan(self) -> None:
+        """Find the calls that were not reported, and delete the variables that no call has."""
+        launches, keys = (
+            cached_region(self._handle, registry.LAUNCHES),
+            list_variables(self._handle, self._program),
+        )
+        versions = {key: version_of(launches, key) for key in keys}
+        found = set(self._ledger.unfinished(self._program)) - self._submitted.keys()
+        self._unsubmitted.update(dict.fromkeys(sorted(found)))
+        for task_id in filter(self._ledger.is_running, found):
+            self._inherit(task_id)
+        self._variables = {one: self._variables[one] for one in self._submitted}
+        for key in () if found else versions.keys() - self._variables.values():
+            swap(launches, key, versions[key], None)
+
     def _inherit(self, task_id: str) -> None:
         with contextlib.suppress(KeyNotFoundError):  # it has just been retired
             call = self._ledger.read_call(task_id)
@@ -174,13 +194,25 @@ class Keeper:
             data, self._launch_version = launches.get_versioned(self._program)
             launch, program = stored_names.loads(data), read_program(self._handle, self._program)
             take_over(launch.environment)  # nodes check its code, and print to it
-            directory = program.directory if program else None
-            self._directory = None if directory == launch.directory else directory
+            variables = launch.variables | {"PYTHONPATH": launch.environment.variable}
+            self._launch_place = encode_place(launch.directory, variables)
+            self._program_directory = os.fsencode(program.directory) if program else b""
+        enter_place(self._find_place(call))
+        self._variables[task_id] = call.variables
         gates = [self._find_gate(other) for other in call.inputs]
         submitter = self._find_submitter(call)
         submitter.depth = int(call.is_nested)
-        runner = Runner(call.name, self._directory)
-        return submitter.submit(runner, (OnNode(load_call, task_id), *gates), {})
+        return submitter.submit(Runner(call.name), (OnNode(load_call, task_id), *gates), {})
+
+    def _find_place(self, call: Call) -> Place:
+        """A resumed task has the launch's variables. A deploy may have removed its directory."""
+        variables = read_variables(self._handle, call.variables)
+        if variables is not None and call.directory is not None:
+            return Place(call.directory, variables)
+        directory = call.directory or self._program_directory
+        if os.path.isdir(directory):
+            return self._launch_place._replace(directory=directory)
+        return self._launch_place
 
     def _find_submitter(self, call: Call) -> Submitter:
         submitter = self._submitters.get(call.settings_digest)
@@ -193,6 +225,7 @@ class Keeper:
             if initializer is not None:
                 settings = settings._replace(initializer=OnNode(stored_names.loads, initializer))
             scheduler = use_headroom(self._handle, self._cluster._get_scheduler)  # for mailboxes
+            scheduler.logs_retries = False  # the node does, which also knows of earlier keepers
             submitter = Submitter(scheduler, settings)
             self._submitters[call.settings_digest] = submitter
         return submitter

@@ -60,6 +60,7 @@ RECEIPTS = OWN_REGIONS + "detached receipts"
 CALLS = OWN_REGIONS + "detached calls"
 RUNS = OWN_REGIONS + "detached runs"
 QUEUED, RUNNING, NO_SPACE = range(16, 19)  # beside the kinds of outcomes in futures.py
+RESTARTED = -2  # in `Pending.stops`: the latest attempt was in an earlier run of the cluster
 _NEXT_SWEEP = "next sweep"  # in SIGNALS: a monotonic time
 _ID_SHIFT = "id shift"  # in SIGNALS
 _SWEEP_INTERVAL_S = 60.0  # the longest one, which covers a process that is killed in a sweep
@@ -81,6 +82,18 @@ class Call(NamedTuple):
     settings_digest: bytes
     settings: Reference = b""
     parts: Any = ()  # the arguments of `SharedParts.read_body`
+    resumes: bool = False  # whether it runs again after a stop or a restart, even without retries
+    directory: bytes | None = None  # its submitter's; a call of an earlier release has none
+    variables: str = ""  # the key of its submitter's variables (programs.py)
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether the task runs again after the stop of its cluster."""
+        return self.resumes or self.retries > 0
+
+    def may_start(self, state: Pending) -> bool:
+        """Return whether an attempt is left. A task may itself cause each disorderly restart."""
+        return state.attempts <= max(self.retries, self.resumes and state.stops == RESTARTED)
 
 
 class Pending(NamedTuple):
@@ -176,13 +189,13 @@ class Ledger:
         """Return whether the stop of a unit has ended the latest attempt.
 
         A worker that has died without SIGTERM may have caused that stop, so its attempt counts.
-        A task without retries is never excused, because it must start at most once.
+        A task with `retries=0` is never excused, because it must start at most once.
         """
-        if state.stops in (-1, read_stops(self.handle.descriptor)):
+        if state.stops in (-1, RESTARTED, read_stops(self.handle.descriptor)):
             return False
         if state.kind == RUNNING and not was_terminated(self.handle, state.process):
             return False
-        return self.read_call(task_id).retries > 0
+        return self.read_call(task_id).is_resumable
 
     def excuse(self, task_id: str) -> bool:
         """Do not count a lost attempt if it `is_excused`. Return whether so."""
@@ -191,6 +204,12 @@ class Ledger:
             return False
         queued = Pending(QUEUED, state.result_ttl, state.attempts - 1, NO_PROCESS).pack()
         return self._swap(task_id, state.version, queued)
+
+    def mark_restart(self, task_id: str) -> None:
+        """Record that no process of the run that has started a task is left."""
+        state = self.read_pending(task_id)
+        if state and state.attempts and not state.is_running and not self.excuse(task_id):
+            self._swap(task_id, state.version, state._replace(stops=RESTARTED).pack())
 
     def cancel(self, task_id: str) -> bool:
         """Cancel a task that has never started. Return whether this call did."""

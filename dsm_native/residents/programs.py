@@ -3,10 +3,15 @@
 A launch (registry.py) has its submitter's interpreter and environment variables, so no checkpoint
 holds it. Checkpoints hold a `Program` instead. After a restart, the process that resumes the tasks
 combines that with its own interpreter, packages and variables.
+
+A call has its own directory, and the key of its own variables. Those are stored beside the
+launches, once for all calls that have them. A call whose variables are gone gets the launch's.
 """
 
 from __future__ import annotations
 
+import hashlib
+import marshal
 import os
 import pickle
 import re
@@ -19,8 +24,10 @@ from dsm_native._lifetime import proc
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.nodes.launch import PACKAGE_PARENT, make_absolute
 from dsm_native.nodes.preparation import NodeEnvironment, describe_environment, describe_submitter
+from dsm_native.nodes.surroundings import Variables
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents.registry import LAUNCHES, describe_launch
+from dsm_native.residents.storage import discard
 from dsm_native.shipping.script import Script, served
 
 PROGRAMS = OWN_REGIONS + "detached programs"  # a program's digest -> the pickled tuple of a Program
@@ -63,6 +70,23 @@ def publish_launch(handle: Handle, digest: str, program: Program, launch: bytes)
         if programs.get(digest) != data:
             programs.put(digest, data)
         launches.put(digest, launch)
+
+
+def encode_variables(digest: str, variables: Variables) -> tuple[str, bytes]:
+    """Return the key and the value in LAUNCHES for the variables of a program's call."""
+    data = marshal.dumps(variables, 2)  # later formats depend on reference counts
+    return f"{digest}:{hashlib.blake2b(data, digest_size=16).hexdigest()}", data
+
+
+def read_variables(handle: Handle, key: str) -> Variables | None:
+    """Return the variables of a call, or None if it has outlived them."""
+    data = cached_region(handle, LAUNCHES).get(key)
+    return None if data is None else marshal.loads(data)
+
+
+def list_variables(handle: Handle, digest: str) -> list[str]:
+    """Return the keys of the variables that are stored for a program's calls."""
+    return list(cached_region(handle, LAUNCHES)._iter_keys(f"{digest}:"))
 
 
 def retain_program(handle: Handle, digest: str) -> None:
@@ -119,6 +143,8 @@ def adopt_program(handle: Handle, digest: str) -> None:
         own = own._replace(main=Script(program.script, 0, program.script_file))
     else:  # a process of release 0.5.0 has submitted them
         program = describe_program(own, make_absolute(""))
+    for key in list_variables(handle, digest):
+        discard(cached_region(handle, LAUNCHES), key)
     own = own._replace(path=_merge_paths(program, own.path))
     publish_launch(handle, digest, program, describe_launch(handle.name, own, is_nested=False))
 

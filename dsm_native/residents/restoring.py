@@ -31,7 +31,7 @@ def list_excused(handle: Handle, is_final: bool) -> dict[str, int]:
     for task_id in ledger.runs:
         with contextlib.suppress(KeyNotFoundError):  # it has just finished
             state = ledger.read_pending(task_id)
-            if state is None or not ledger.read_call(task_id).retries:
+            if state is None or not ledger.read_call(task_id).is_resumable:
                 continue
             was_running = state.is_running or state.process[0] in stopped
             if (is_final and was_running) or ledger.is_excused(task_id, state):

@@ -43,6 +43,9 @@ _delay: HandleSlot[_Delay] = HandleSlot()
 def hold_program(handle: Handle, digest: str) -> None:
     """Keep a program's tasks from starting."""
     programs.retain_program(handle, digest)
+    ledger = open_ledger(handle)
+    for task_id in list(ledger.unfinished(digest)):
+        ledger.mark_restart(task_id)
     use_headroom(handle, cached_region(handle, HELD_PROGRAMS).put, digest, True)
 
 

@@ -1,12 +1,15 @@
-"""Child processes of a node, for tasks that may be killed while the node runs other tasks.
+"""Child processes of a node, for tasks that cannot share it with its other tasks.
+
+Such a task may be killed, or it has another directory or other variables.
 
 A thread of the node claims the attempt, passes the encoded task to a deputy, and forwards its
 replies. The deputy is a client of the cluster, and runs one task at a time. If the sender dooms the
 attempt, that thread kills only the deputy. The kernel kills a deputy and its subprocesses when the
 node exits. A deputy starts as its node did: as a new interpreter, or as a fork in a forked pool.
 
-    to the deputy   (task, sender, its settings, the functions that the task needs, by key)
-                    [sender, its settings, an initializer, its seconds]   see initializers.py
+    to the deputy   (task, sender, the functions that the task needs, by key)
+                    [sender, its surroundings, an initializer, its seconds]   see initializers.py
+                    True                     the answer to its slot
     to the node     (kind, codec, payload)   a reply
                     True, False              a thread starts or stops waiting for subtasks
                     [key, seconds]           an initializer has run
@@ -28,6 +31,7 @@ import traceback
 import warnings
 from collections import deque
 from collections.abc import Callable
+from itertools import chain, takewhile
 from typing import Any, NoReturn
 
 from dsm_native._base.sockets import open_pair
@@ -42,6 +46,7 @@ from dsm_native.exceptions import ClosedError
 from dsm_native.nodes import launch
 from dsm_native.nodes.open_files import warn_if_incomplete
 from dsm_native.nodes.restart import describe_exit
+from dsm_native.nodes.stacks import WorkerStack
 from dsm_native.nodes.strays import kill_strays
 from dsm_native.nodes.subprocesses import bind_subprocesses, inherit_descriptors, kill_on_close
 from dsm_native.tasks.nesting import ORPHAN_GRACE_S, Run, Subtasks
@@ -86,6 +91,7 @@ class Deputy:
 
     def __init__(self, endpoint: WorkerEndpoint, main: Main, program: str) -> None:
         self.program, self.slot, self.idle_since = program, -1, 0.0
+        self.stack: WorkerStack | None = None  # once it is ready
         self._descriptors: list[int] = []
         # The definitions of the initializers whose effects it has, by key.
         inherited = () if _is_spawned() else endpoint.set_up.copy()
@@ -209,7 +215,7 @@ class Deputies:
         endpoint, run, functions = self._endpoint, self._subtasks.current_run(), {}
         while definition := endpoint.defined.get(key):
             functions[key], key = definition, definition[2]  # continue with its initializer
-        program = endpoint.slow.find_program(origin[0])
+        program = endpoint.slow.find_program(entry[-1])
         try:
             deputy = self._take_idle(program) or Deputy(endpoint, self._main, program)
         except OSError as error:
@@ -217,7 +223,7 @@ class Deputies:
             return
         run.deputy = deputy.pid
         self._send_initializers(deputy, functions)
-        deputy.link.send((entry, origin[:2], endpoint.settings[origin[0]], functions))
+        deputy.link.send((entry, origin[:2], functions))
         try:
             self._release(deputy, origin, run, self._supervise(deputy, origin, run))
         finally:
@@ -236,7 +242,8 @@ class Deputies:
         else:
             if (ending := deputy.end()) != describe_exit(-signal.SIGTERM):
                 self._on_crash(deputy.pid)
-            self._report_loss(origin, deputy.slot, deputy.pid, ending)
+            stack = deputy.stack.describe() if deputy.stack else ""
+            self._report_loss(origin, deputy.slot, deputy.pid, ending, stack)
 
     def _send_initializers(self, deputy: Deputy, functions: dict[int, Any]) -> None:
         """Send the program's initializers that the deputy lacks, except for the task's own."""
@@ -246,10 +253,10 @@ class Deputies:
             if (
                 key not in functions
                 and endpoint.defined.get(key) is definition is not deputy.initialized.get(key)
-                and endpoint.slow.find_program(sender) == deputy.program
+                and endpoint.slow.find_program(endpoint.surroundings[sender]) == deputy.program
             ):
                 deputy.initialized[key] = definition
-                deputy.link.send([sender, endpoint.settings[sender], definition, seconds])
+                deputy.link.send([sender, endpoint.surroundings[sender], definition, seconds])
 
     def _take_idle(self, program: str) -> Deputy | None:
         with self._lock:
@@ -310,6 +317,8 @@ class Deputies:
                     deputy.warn_if_running()
                 raise
             if is_doomed:
+                if deputy.stack is not None:
+                    deputy.stack.capture()
                 deputy.send_signal(signal.SIGKILL)
             elif is_unwanted and not interrupted_at and deputy.slot >= 0:
                 interrupted_at = time.monotonic()
@@ -323,7 +332,8 @@ class Deputies:
             deputy.initialized[message[0]] = self._endpoint.defined.get(message[0])
             self._endpoint.slow.record_initializer(*message)
         elif type(message) is int:
-            deputy.slot = message
+            deputy.slot, deputy.stack = message, WorkerStack(deputy.pid)
+            deputy.link.send(True)
         elif message or run.waits:
             run.waits += 1 if message else -1
             self._endpoint.pause(message)
@@ -335,8 +345,10 @@ class Deputies:
         if not is_sent:
             self._endpoint.slow.discard(codec, payload)
 
-    def _report_loss(self, origin: Origin, slot: int, pid: int, ending: str) -> None:
-        self._forward(origin, LOST, PICKLE, marshal.dumps((slot, pid, ending)))
+    def _report_loss(
+        self, origin: Origin, slot: int, pid: int, ending: str, stack: str = ""
+    ) -> None:
+        self._forward(origin, LOST, PICKLE, marshal.dumps((slot, pid, ending, stack)))
 
 
 def serve(link: Link, endpoint: WorkerEndpoint, subtasks: Subtasks) -> None:
@@ -344,12 +356,14 @@ def serve(link: Link, endpoint: WorkerEndpoint, subtasks: Subtasks) -> None:
     os.setpgid(0, 0)  # a fork may get here before its parent has done that
     bind_subprocesses()
     link.send(endpoint.handle.participant)
+    # No task may crash before the node has opened the report of this process's stack.
+    early = [*takewhile(lambda one: type(one) in (list, tuple), iter(link.receive, None))]
     served = None
-    while (message := link.receive()) is not None:
+    for message in chain(early, iter(link.receive, None)):
         if type(message) is list:
             endpoint.slow.due_initializers.append(message)
             continue
-        entry, session, settings, functions = message
+        entry, session, functions = message
         if session != served:  # a new sender reuses the keys of its slot's previous user
             endpoint.set_up.clear()
             endpoint.functions.clear()
@@ -357,8 +371,8 @@ def serve(link: Link, endpoint: WorkerEndpoint, subtasks: Subtasks) -> None:
             del endpoint.functions[key]
         endpoint.defined.clear()
         endpoint.defined.update(functions)
-        if endpoint.settings.get(session[0]) != settings:
-            endpoint.settings[session[0]] = settings
+        if endpoint.surroundings.get(session[0]) != entry[-1]:
+            endpoint.surroundings[session[0]] = entry[-1]
         served = session
         with contextlib.suppress(KeyboardInterrupt):  # it arrived after the task's reply
             endpoint.run_claimed(entry)

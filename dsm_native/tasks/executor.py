@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import Any, ParamSpec, TypeVar
 
-from dsm_native._base.log import warn
 from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
 from dsm_native.attached import reattach_scheduler
+from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import Region
 from dsm_native.tasks.broadcasts import Broadcasts, LocalValue
 from dsm_native.tasks.chunk_input import are_stored, preserve_items
@@ -31,7 +31,7 @@ class ClusterExecutor(futures.Executor):
     """A `concurrent.futures.Executor` on a cluster's nodes. `Cluster.executor` creates it.
 
     Large arrays in arguments and results pass through shared memory, and the receiver may change
-    them. The tasks of a killed node run again, so make them idempotent or pass `retries=0`.
+    them. A task starts at most once, unless the executor has `retries`.
     Any number of threads may use an executor. After unpickling or a fork, it is an independent
     executor of that process with the same settings.
     """
@@ -121,7 +121,8 @@ class ClusterExecutor(futures.Executor):
             iterables: One iterable per parameter of `fn`.
             timeout: Seconds from this call until the iterator raises TimeoutError.
             chunksize: The most items that are pickled together, and so may share objects. Small
-                items are batched in any case. With `buffersize`, an iterator has no chunks.
+                items are batched in any case. With `buffersize`, an iterator has no chunks,
+                so it is refused if `fn` has state.
             buffersize: The most tasks that are submitted before their results are taken. They are
                 also limited to about 32 MiB. By default, the iterables are consumed at once.
 
@@ -170,7 +171,7 @@ class ClusterExecutor(futures.Executor):
     def at(
         self, *, node: Count | None = None, near: Any = None, region: Region | None = None
     ) -> Placed:
-        """Return an object whose `submit` runs calls on one node, regardless of `max_workers`.
+        """Return an object whose `submit` runs calls on one node.
 
         Args:
             node: The id of the node.
@@ -181,18 +182,15 @@ class ClusterExecutor(futures.Executor):
             An object with a `submit` method.
 
         Raises:
-            UsageError: If the node is not running, both `node` and `near` are given, or `near` is
-                given without `region`.
+            UsageError: If the node is not running, both `node` and `near` are given, `near` is
+                given without `region`, or `max_workers` is less than the number of nodes.
         """
         submitter = self._submitter
         selected = submitter.scheduler.place(node, near, region)
         if submitter.lane is not None and selected >= 0 and submitter.width < submitter.node_count:
-            warn(
-                "Tasks that are placed with at() do not count toward max_workers=%d, so more tasks "
-                "may run at once. Submit them without at() to apply the limit, or place them "
-                "through an executor without max_workers",
-                submitter.settings.max_workers,
-                once=Placed,
+            raise UsageError(
+                f"cannot place tasks with at(): they could exceed max_workers="
+                f"{submitter.settings.max_workers}; use an executor without max_workers for them"
             )
         return Placed(self, selected)
 

@@ -147,6 +147,7 @@ class TaskFuture(LazyFuture[Result]):
     _unread: Task | None
     _read_bytes = 0
     _is_interrupted = False  # whether the future is cancelled when its task ends
+    _has_timed_out = False  # whether a wait has timed out, so that no exit waits (finishing.py)
     _dependents: list[Any] | None = None  # see dependencies.py
     _shared: Input | None = None  # the result, while it is in shared memory
 
@@ -326,6 +327,7 @@ class TaskFuture(LazyFuture[Result]):
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
             try:
                 if not self._scheduler.wait_until(self.done, optional_timeout(timeout), sleepers):
+                    self._has_timed_out = True
                     raise TimeoutError
             except KeyboardInterrupt:
                 self._scheduler.abandon(self)

@@ -2,7 +2,7 @@
 
 An initializer configures its whole process, as `django.setup` does, and so affects the subtasks of
 any executor. Some cannot run twice, for example if they bind a port or take an id from a queue. The
-deputy then logs a warning and runs its task anyway.
+deputy's task then fails with InitializerError.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 
-from dsm_native._base.log import warn
+from dsm_native.exceptions import InitializerError
 
 LIMIT_S, LIMIT_FACTOR = (
     10.0,
@@ -36,12 +36,11 @@ def repeat_initializer(run: Callable[[], object], first_s: float) -> None:
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
     except (Exception, SystemExit, _OverdueError) as error:
-        warn(
-            "a nested task with task_timeout runs in a process of its own, where an initializer of "
-            "its node has failed (%r), so the task lacks that setup; make the initializer "
-            "repeatable, or omit task_timeout",
-            error,
-        )
+        raise InitializerError(
+            "cannot run the nested task: it needs a process of its own, for its task_timeout or "
+            f"its directory and variables, and an initializer has failed there ({error!r}); make "
+            "the initializer repeatable"
+        ) from error
     finally:
         if signal.getsignal(signal.SIGALRM) is _raise_overdue:
             signal.signal(signal.SIGALRM, previous)

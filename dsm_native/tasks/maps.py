@@ -15,7 +15,6 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks.worker_channel import (
@@ -27,7 +26,7 @@ from dsm_native._native.tasks.worker_channel import (
     Supply,
     Wakeup,
 )
-from dsm_native.exceptions import ClosedError, DSMError
+from dsm_native.exceptions import ClosedError, DSMError, UsageError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.tasks.chunk_input import are_stored, has_sharing_chunk
@@ -120,12 +119,9 @@ def choose_chunk_test(is_whole: bool, chunk: int) -> Callable[[list[Any]], bool]
         if not (is_whole or share_mutable_object(items)):
             return False
         if len(items) > GROUP_MAX:
-            warn(
-                "a chunk of %d items runs in parts of %d, each with its own copy of the callable "
-                "and of shared objects; pass a smaller chunksize",
-                len(items),
-                GROUP_MAX,
-                once="long chunk",
+            raise UsageError(
+                f"cannot run a chunk of {len(items):,} items on one copy of the callable and of "
+                f"the objects that they share; pass a chunksize of at most {GROUP_MAX:,}"
             )
         return True
 
@@ -255,11 +251,11 @@ def _choose_buffered_chunk(function: Any, iterables: tuple[Iterable[Any], ...], 
         return 1
     if are_stored(iterables):
         return chunk if is_mutable(function) or has_sharing_chunk(iterables, chunk) else 1
-    warn(
-        "map() ignores chunksize for an iterator with buffersize, so its items share no objects "
-        "and no state of the callable; pass a list, or omit one of the two settings",
-        once="buffered chunks",
-    )
+    if is_mutable(function):
+        raise UsageError(
+            "cannot map an iterator with both chunksize and buffersize: the items of a chunk would "
+            "not share the state of the callable; pass a list, or omit one of the two settings"
+        )
     return 1
 
 
@@ -316,7 +312,8 @@ class MapFuture(LazyFuture[list[Any]]):
         submitter: The map's submitter.
         map_results: The map.
         fails_fast: Whether the future is done at the first failure. Otherwise it waits for all
-            items, and has the exception of the first item that failed.
+            items, and has the exception of the first item that failed. A lost worker always ends
+            the map at once.
     """
 
     def __init__(
@@ -329,7 +326,9 @@ class MapFuture(LazyFuture[list[Any]]):
 
     def done(self) -> bool:
         """Return whether the outcome is known."""
-        return not self._map.missing or (self._fails_fast and self._map.failure is not None)
+        results = self._map
+        has_failed = results.loss is not None or (self._fails_fast and results.failure is not None)
+        return has_failed or not results.missing
 
     def cancel(self) -> bool:
         """Return False, because a map is cancelled through its submitter."""
@@ -357,7 +356,11 @@ class MapFuture(LazyFuture[list[Any]]):
             try:
                 if self._fails_fast and self._map.failure is not None:
                     self._decode(self._map.failure)
-                self._result = self._map.decode_arrived(self._decode)
+                if self._map.loss is not None:
+                    self._submitter.scheduler.abandon(self._map)
+                    self._exception = self._map.loss
+                else:
+                    self._result = self._map.decode_arrived(self._decode)
             except _FailedItemError:
                 pass
             self._state, self._unread = "FINISHED", None
@@ -429,8 +432,8 @@ def run_map(
         total: The expected number of items, or 0.
         progress: Called with the number of items that have finished since its last call.
         on_failure: "raise" raises the first failure after the map's tasks have stopped. "finish"
-            lets them finish, and raises the exception of the first item that failed. "return" puts
-            each exception in the place of its result.
+            lets them finish, and raises the exception of the first item that failed, unless a
+            worker is lost. "return" puts each exception in the place of its result.
     """
     submitter.scheduler.maps.report(supply, 0, total)
     try:
@@ -460,12 +463,17 @@ def _run(
         read = partial(_result_or_exception, submitter)
     raises, decodes, reported, shown_at = on_failure == "raise", True, 0, time.monotonic()
 
+    def must_stop() -> bool:
+        if raises:
+            return map_results.failure is not None
+        return on_failure == "finish" and map_results.loss is not None
+
     def has_work() -> bool:
         if not map_results.missing or (supply.more and map_results.needs_items()):
             return True
         if progress is not None and reported < map_results.created - map_results.missing:
             return True
-        if raises and map_results.failure is not None:
+        if must_stop():
             return True
         return decodes and map_results.has_encoded()
 
@@ -475,7 +483,7 @@ def _run(
             scheduler.poll()
         else:
             scheduler.wait_until(has_work, PROGRESS_INTERVAL_S)
-        if raises and map_results.failure is not None:
+        if must_stop():
             break
         finished = map_results.created - map_results.missing
         if progress is not None and reported < finished:
@@ -493,8 +501,10 @@ def _run(
         if time.monotonic() - shown_at >= PROGRESS_INTERVAL_S:
             shown_at = time.monotonic()
             scheduler.maps.report(supply, finished, map_results.created)
-    if raises and map_results.failure is not None:
+    if must_stop():
         _cancel_and_wait(scheduler, map_results)
+        if not raises and map_results.loss is not None:
+            raise map_results.loss
         submitter.result_of(map_results.failure)
     return map_results.decode_arrived(read)
 

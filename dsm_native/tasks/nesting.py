@@ -12,7 +12,8 @@ The deepest task starts first, since the others wait for it. While the main thre
 thread that starts nested tasks reads the node's mailboxes.
 
 A kill ends all threads. A task with a timeout therefore runs in a deputy process (deputies.py) if
-the node has other tasks. While it runs in the node itself, other nodes' subtasks are declined.
+the node has other tasks. While it runs in the node itself, other nodes' subtasks are declined. So
+are those with another directory or other variables, which otherwise get a deputy too.
 """
 
 from __future__ import annotations

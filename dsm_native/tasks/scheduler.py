@@ -49,14 +49,15 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.jobs import warn_of_other_job
+from dsm_native._base.jobs import describe_other_job
+from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count
 from dsm_native._native.tasks.completion import complete_task
-from dsm_native._native.tasks.mailbox import PICKLE, SETTING
+from dsm_native._native.tasks.mailbox import PICKLE
 from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import (
     Function,
@@ -72,11 +73,11 @@ from dsm_native._native.tasks.worker_channel import (
     take_replies,
 )
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.attached import PRIVATE
-from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
+from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError, UsageError
 from dsm_native.nodes.lifetimes import resume_if_held
-from dsm_native.nodes.preparation import NodeEnvironment, Watch, current_environment
-from dsm_native.nodes.task_errors import Ended, given_up, lost
+from dsm_native.nodes.preparation import works_for_another
+from dsm_native.nodes.surroundings import Watch
+from dsm_native.nodes.task_errors import Ended, describe_loss, given_up, lost
 from dsm_native.regions.region import Region
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.functions import Functions
@@ -104,7 +105,6 @@ CHECK_INTERVAL_S = 0.05  # between checks of the nodes, while results flow and n
 DELIVERY_ATTEMPTS = 20  # attempts to complete a future that another thread has locked
 RETRY_INTERVAL_S = 0.0005  # between those attempts
 JOIN_TIMEOUT_S = 5.0
-SETTINGS_RETAINED = 256
 
 _schedulers: WeakSet[Scheduler] = WeakSet()
 
@@ -172,9 +172,10 @@ class Scheduler:
         self.sharing: WeakSet[TaskFuture[Any]] = WeakSet()  # see `_share`
         self._arrived: deque[Any] = deque()
         self._result_pump = ResultPump(self._wakeup, handle)
-        self._watch = Watch()
-        # Settings that exceed a record are stored, and queued tasks may need superseded ones.
-        self._settings_buffers: deque[Any] = deque(maxlen=SETTINGS_RETAINED)
+        spill = self.payloads.spill
+        self.watch = Watch(self.payloads.encode_now, None if spill is None else spill.address)
+        self.logs_retries = True
+        self._other_jobs: dict[int, tuple[int, str]] = {}  # by node: its incarnation, and the error
         self._open_pending = False  # a node cannot accept this process's channel yet
         self._checked_changes, self._check_at = 0, 0.0
         self._closed = ""  # the reason that no more tasks are accepted
@@ -245,9 +246,16 @@ class Scheduler:
         if self.foreign or self._closed:
             self.check_process()
             self.check_running()
+        if self._other_jobs:
+            self._refuse_other_job()
         if self.processes.no_node_left():
             self.processes.try_again()
             self._wakeup.wake_second()
+
+    def _refuse_other_job(self) -> None:
+        for node, (incarnation, message) in self._other_jobs.copy().items():
+            if self.channels[node].serving() == incarnation:
+                raise UsageError(message)
 
     def submit(self, tasks: Iterable[Task], lane: Lane | None = None) -> None:
         """Queue tasks and send as many as the windows admit. A lane limits their nodes."""
@@ -357,34 +365,12 @@ class Scheduler:
             self.payloads.drop(keys)
         return True
 
-    def _encode_settings(self, environment: NodeEnvironment) -> tuple[bytes, int]:
-        spill = self.payloads.spill
-        environment = environment._replace(spill=None if spill is None else spill.address)
-        payload, codec, held = self.payloads.encode_now(environment)
-        if held:
-            self._settings_buffers.append(held)
-        return payload, codec
-
-    def _send_settings(self, channel: WorkerChannel, environment: NodeEnvironment) -> bool:
-        payload, codec = self._encode_settings(environment)
-        return channel.send_record(SETTING, codec, 0, 0, payload)
-
     def follow(self, function: Function) -> None:
-        """Before a function is used, send changed definitions and settings to the nodes."""
-        watch = self._watch
+        """Before a function is used, publish changed definitions and update `watch.encoded`."""
+        watch = self.watch
         renew(self.name, function.number > watch.newest)
-        if not watch.is_due(function.number):
-            return
-        environment = watch.take_changes(function.number)
-        if environment:  # as at the first submission
-            resume_if_held(self._handle)
-        open_channels = [
-            channel for channel in self.channels if environment and channel.incarnation
-        ]
-        if environment and not all(
-            self._send_settings(channel, environment) for channel in open_channels
-        ):
-            watch.mark_unsent()
+        if watch.is_due(function.number) and watch.update(function.number):
+            resume_if_held(self._handle)  # as at the first submission
 
     # ---- waiting -------------------------------------------------------------------------------
 
@@ -438,6 +424,8 @@ class Scheduler:
             while channel.notices:
                 self._take_back(channel, *channel.notices.popleft())
             if channel.doom_overdue() and channel.serving() == channel.incarnation:
+                if any(task.is_late for task in channel.tasks_in_flight()):
+                    self.processes.capture_stack(channel.node)
                 self.processes.kill(channel.node)
         if not any(channel.in_flight for channel in self.channels):
             self.functions.release_large()
@@ -478,7 +466,9 @@ class Scheduler:
                 changed = True
             elif channel.incarnation and not channel.intact():
                 self.processes.kill(channel.node)
-            if serving and not channel.incarnation and channel.node not in self._backlog.gone:
+            is_new = serving and not channel.incarnation and channel.node not in self._backlog.gone
+            if is_new and self._is_in_own_job(channel, serving, pid := self._find_pid(channel)):
+                self.processes.watch_stack(channel.node, pid)  # before a task can crash it
                 opened = self._open(channel, serving)
                 changed, self._open_pending = changed or opened, self._open_pending or not opened
             if not channel.incarnation:
@@ -487,13 +477,28 @@ class Scheduler:
             self._dispatcher.feed()
             self._wakeup.wake_first()
 
+    def _find_pid(self, channel: WorkerChannel) -> int:
+        entries = self._handle.participants(clients=False)
+        return int(next((one["pid"] for one in entries if one["node"] == channel.node), 0))
+
+    def _is_in_own_job(self, channel: WorkerChannel, serving: int, pid: int) -> bool:
+        """Return False for a node of another batch job, and fail the tasks that wait."""
+        incarnation, message = self._other_jobs.get(channel.node, (0, ""))
+        if self._handle.owner or works_for_another():
+            return True
+        if incarnation != serving:
+            message = describe_other_job(self.name, pid)
+        if not message:
+            self._other_jobs.pop(channel.node, None)
+            return True
+        self._other_jobs[channel.node] = serving, message
+        self._fail(self._backlog.take_all(), UsageError(message))  # both jobs have started at once
+        return False
+
     def _open(self, channel: WorkerChannel, serving: int) -> bool:
-        payload, codec = self._encode_settings(current_environment())
-        is_open = channel.open(serving, codec, payload)
+        is_open = channel.open(serving)
         if is_open:
             self.processes.watch(channel.node, channel.pid)
-            if not (self._handle.owner or self._handle.name.endswith(PRIVATE)):
-                warn_of_other_job(self._handle.name, channel.pid)
         return is_open
 
     def _reap(self, channel: WorkerChannel) -> None:
@@ -511,9 +516,9 @@ class Scheduler:
     def _take_back(self, channel: WorkerChannel, task: Task, deputy: bytes | None) -> None:
         """Requeue a subtask that a node has declined, or a task whose deputy has exited."""
         if deputy is not None:
-            slot, pid, ending = marshal.loads(deputy)
+            slot, pid, ending, stack = marshal.loads(deputy)
             self._deliver()
-            describe_exit = partial(Ended, channel.node, pid, ending)
+            describe_exit = partial(Ended, channel.node, pid, ending, stack=stack)
             self._retry(task, channel.take_lost(task), describe_exit, False)
             self.payloads.forget_results(slot, pid, self.payloads.retained)
             self.wake_waiters()
@@ -534,9 +539,16 @@ class Scheduler:
             return  # it was withdrawn or abandoned
         task.tries += has_started and not (is_bystander and task.retries > 0)
         if has_started and task.tries > task.retries:
-            self._fail([task], lost(task, describe_exit(), is_bystander))
-        else:
-            self._backlog.put_back(task)
+            error, receiver = lost(task, describe_exit(), is_bystander), task.receiver
+            if isinstance(receiver, MapResults) and receiver.loss is None:
+                receiver.loss = error
+            self._fail([task], error)
+            return
+        if has_started and self.logs_retries:
+            with contextlib.suppress(Exception):  # no handler may end the collector
+                loss = describe_loss(task, describe_exit(), is_bystander)
+                warn("%s, and runs again; retries=%d", loss, task.retries)
+        self._backlog.put_back(task)
 
     def _fail_if_unstartable(self, node: int) -> None:
         """Fail the tasks that wait for a node that cannot be started."""

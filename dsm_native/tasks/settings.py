@@ -15,7 +15,7 @@ COUNT_MAX = 1 << 62
 class TaskSettings(NamedTuple):
     """Valid settings, in seconds and bytes. `Cluster.executor` describes each of them."""
 
-    retries: int = 1
+    retries: int = 0
     task_timeout: float | None = None
     initializer: Callable[..., object] | None = None
     initargs: tuple[Any, ...] = ()
@@ -27,7 +27,7 @@ class TaskSettings(NamedTuple):
 
 def check_settings(
     *,
-    retries: Count = 1,
+    retries: Count = 0,
     task_timeout: Duration | None = None,
     initializer: Callable[..., object] | None = None,
     initargs: Iterable[Any] = (),

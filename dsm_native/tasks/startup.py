@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 # `submit` and `map` need these. Neither a signal handler nor a forked child may find them half
 # imported, so they are imported here, by the thread that creates the scheduler.
 import dsm_native._base.progress
-import dsm_native.tasks.executor  # noqa: F401
+import dsm_native.tasks.executor
+import dsm_native.tasks.finishing  # noqa: F401
 from dsm_native._base.stale_segments import detached
 from dsm_native.nodes.lifetimes import ensure_guard
 from dsm_native.nodes.observer import Observer

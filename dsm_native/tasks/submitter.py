@@ -14,15 +14,15 @@ from concurrent.futures import CancelledError
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
+from dsm_native import attached
+from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.spare_nodes import remove_idle, with_added_nodes
-from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
-from dsm_native._native.tasks.mailbox import ITEM_PICKLE, plain
+from dsm_native._native.tasks.mailbox import ERROR, ITEM_PICKLE, REFUSED, plain
 from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.attached import before_child_closes, reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
 from dsm_native.health.detection import unpacked
 from dsm_native.shipping.pickling import tasks_are_submitted
@@ -45,7 +45,7 @@ class Submitter:
     Args:
         scheduler: This process's scheduler.
         settings: The settings of all tasks.
-        at_exit: Whether the interpreter's exit waits for the tasks.
+        at_exit: Whether the interpreter's exit and `Cluster.close` wait for the tasks.
         depth: The nesting depth of single calls that are submitted on behalf of a task.
 
     Raises:
@@ -62,6 +62,7 @@ class Submitter:
         self._memory_limit = None if size is None else MemoryLimit(size, urandom(8))
         self._lock = threading.RLock()  # guards setup, which pickles the initializer
         self.is_shut_down = False
+        self.names_items = True  # whether the exception of a map's item gets a note
         self._bind(scheduler)
 
     def _bind(self, scheduler: Scheduler) -> None:
@@ -75,7 +76,7 @@ class Submitter:
             scheduler.payloads.read_only() if self.settings.read_only_args else scheduler.payloads
         )
         if self.at_exit:
-            _awaited_at_exit.get().add(self)
+            executors.get().add(self)
         self.scheduler = scheduler  # set last: other threads take it as the end of setup
 
     @property
@@ -98,6 +99,7 @@ class Submitter:
         self.check()
         scheduler = self.scheduler
         entry = self.encode_function(fn)
+        surroundings = scheduler.watch.encoded
         body: Any
         payloads, sources, encoder = None, None, self.payloads
         is_single = len(args) == 1 and not kwargs
@@ -115,7 +117,7 @@ class Submitter:
                 body, codec, payloads = encoder.encode_call(args, kwargs)
         future: TaskFuture[Any] = TaskFuture(scheduler, self)
         task = Task(entry, future, -1, body, codec, self.settings.retries, node, self.timeout)
-        task.payloads, task.depth = payloads, self.depth
+        task.payloads, task.depth, task.surroundings = payloads, self.depth, surroundings
         future._task = task
         try:
             self.futures.add(future)
@@ -175,7 +177,7 @@ class Submitter:
         if self.scheduler.foreign:
             with self._lock:
                 if self.scheduler.foreign:
-                    self._bind(reattach_scheduler(self.scheduler.name))
+                    self._bind(attached.reattach_scheduler(self.scheduler.name))
         if self.broken is not None:
             raise InitializerError(str(self.broken)) from self.broken
         if self.is_shut_down:
@@ -187,8 +189,11 @@ class Submitter:
     def read_outcome(self, task: Outcome) -> tuple[bool, Any]:
         """Decode an answered task's outcome, as `Payloads.read` does."""
         succeeded, value = self.scheduler.payloads.read(task)
-        if not succeeded and isinstance(value, InitializerError):
-            self.broken = value
+        if not succeeded:
+            if task.kind == REFUSED and isinstance(value, InitializerError):
+                self.broken = value
+            elif task.kind == ERROR and task.position is not None and self.names_items:
+                note_item(value, task.position)
         return succeeded, value
 
     def result_of(self, entry: Any) -> Any:
@@ -251,15 +256,5 @@ def check_recovery(handle: Handle, settings: TaskSettings) -> None:
         )
 
 
-# A forked child exits without waiting for its parent's tasks.
-_awaited_at_exit: PerProcess[WeakSet[Submitter]] = PerProcess(WeakSet)
-
-
-def _finish_all() -> None:
-    """Finish all submitted tasks at interpreter exit, as the standard executors do."""
-    for submitter in list(_awaited_at_exit.get()):
-        submitter.shutdown(wait=True)
-
-
-upstream.call_before_threads_are_joined(_finish_all)
-before_child_closes.append(_finish_all)
+# The submitters with `at_exit`. A forked child does not wait for its parent's tasks.
+executors: PerProcess[WeakSet[Submitter]] = PerProcess(WeakSet)

@@ -24,7 +24,6 @@ class Runner(NamedTuple):
     opener: Callable
     workers: int
     features: str
-    attempts: int = 2  # of a call that kills its process, with the default settings
     package: str = "dsm_native"  # its tests need it
 
 
@@ -73,7 +72,8 @@ def open_joblib(name, workers, **settings):
 
     def submit(function, *args, **kwargs):
         def result(timeout):
-            parallel = joblib.Parallel(backend=ClusterBackend(cluster, **settings), timeout=timeout)
+            backend = ClusterBackend(cluster, **settings)
+            parallel = joblib.Parallel(-1, backend=backend, timeout=timeout)
             return parallel([joblib.delayed(function)(*args, **kwargs)])[0]
 
         return SimpleNamespace(result=result)
@@ -115,7 +115,7 @@ def open_hosts_pool(name, workers, **settings):
 
 
 @contextlib.contextmanager
-def open_nested(name, workers, retries=1, task_timeout=1000, **settings):
+def open_nested(name, workers, retries=0, task_timeout=1000, **settings):
     """Each call is a subtask with a timeout. The initializer is that of its parent."""
     with open_executor(name, workers, **settings) as submit:
         yield partial(submit, run_nested, {"retries": retries, "task_timeout": task_timeout})
@@ -136,8 +136,8 @@ RUNNERS = {
     "owner_one_node": Runner(partial(open_executor, is_owned=True), 1, EXECUTOR),
     "detached": Runner(partial(open_executor, detach=True), 2, DETACHED),
     "detached_one_node": Runner(partial(open_executor, detach=True), 1, DETACHED),
-    "actor": Runner(open_actor, 1, "references futures shipping subprocesses", attempts=1),
-    "pool": Runner(open_cluster_pool, 2, POOL, attempts=1),
+    "actor": Runner(open_actor, 1, "references futures shipping subprocesses"),
+    "pool": Runner(open_cluster_pool, 2, POOL),
     "joblib": Runner(
         open_joblib, 2, "references timeouts retries shipping subprocesses", package="joblib"
     ),

@@ -157,20 +157,20 @@ def test_interrupted_call_yields_no_result_and_spares_the_next(submit, log):
 
 @pytest.mark.sampled(4)
 @runners_with()
-def test_crashing_call_uses_its_attempts_and_spares_the_next(submit, runner, log):
+def test_crashing_call_starts_once_and_spares_the_next(submit, log):
     crashing, following = submit(calls.crash, log, -signal.SIGKILL), submit(abs, -1)
     with pytest.raises(dsm.WorkerLostError):
         crashing.result(TIMEOUT_S)
     assert following.result(TIMEOUT_S) == 1
-    assert len(calls.read_starts(log)) == RUNNERS[runner].attempts
+    assert len(calls.read_starts(log)) == 1
 
 
 @pytest.mark.sampled(2)
 @runners_with("retries")
-def test_call_without_retries_starts_once(runner, name, log):
-    with open_runner(runner, name, retries=0) as submit, pytest.raises(dsm.WorkerLostError):
+def test_call_with_a_retry_starts_twice(runner, name, log):
+    with open_runner(runner, name, retries=1) as submit, pytest.raises(dsm.WorkerLostError):
         submit(calls.crash, log, 3).result(TIMEOUT_S)
-    assert len(calls.read_starts(log)) == 1
+    assert len(calls.read_starts(log)) == 2
 
 
 @pytest.mark.sampled(2)

@@ -30,7 +30,7 @@ def test_backlog_is_written_in_atomic_pieces_of_whole_lines():
     assert pieces == [b"ab\ncd\n", b"ef\n", b"1234567", b"89\nx"]
 
 
-def test_print_that_bypasses_a_redirected_descriptor_is_reported(name, tmp_path):
+def test_print_bypasses_a_redirected_descriptor(name, tmp_path):
     ended = run(f"""
 def task():
     with open("{tmp_path}/log", "w") as log:
@@ -42,4 +42,3 @@ def task():
 dsm.open({name!r}, nodes=1).submit(task).result()
 """)
     assert ended.stdout == b"logged\nshown\n"
-    assert ended.stderr.count(b"redirect_stdout") == 1

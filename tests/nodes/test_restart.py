@@ -54,7 +54,7 @@ def test_restarted_nodes_get_the_current_environment(restarted, tmp_path, monkey
 
 def test_task_that_outlasts_the_timeout_runs_again(restarted):
     await_idle_nodes(restarted)  # a first task is slow, and its node could count as busy
-    running = restarted.submit(count, 600, 0)
+    running = restarted.submit(count, 600, 0, retries=1)
     while restarted.default.get("begun") is None:
         time.sleep(0.005)
     restarted.restart_nodes(timeout=0.2)

@@ -232,7 +232,7 @@ def test_the_task_of_a_killed_worker_runs_again(cluster):
             os.kill(os.getpid(), signal.SIGKILL)
         return x
 
-    assert cluster.map(kill_own_node, range(20)) == list(range(20))
+    assert cluster.map(kill_own_node, range(20), retries=1) == list(range(20))
     assert region[5] == 2
     assert cluster.map(abs, [-1, -2]) == [1, 2]
     eventually(lambda: all(node.state == "alive" for node in cluster.nodes), "it is replaced")
@@ -246,10 +246,8 @@ def test_without_retries_a_lost_task_is_an_error(cluster):
             os.kill(os.getpid(), signal.SIGKILL)
         return x
 
-    with pytest.raises(
-        dsm.WorkerLostError, match=r"task 5 of .*kill_own_node.* lost 1 times.*SIGKILL"
-    ):
-        cluster.map(kill_own_node, range(20), retries=0)
+    with pytest.raises(dsm.WorkerLostError, match=r"task 5 of .*kill_own_node.* lost on .*SIGKILL"):
+        cluster.map(kill_own_node, range(20))
     assert cluster.map(abs, [-1]) == [1]
     with pytest.raises(dsm.WorkerLostError, match="was lost 3 times") as caught:
         cluster.map(kill_own_node, [5], retries=2)

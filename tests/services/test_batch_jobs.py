@@ -48,16 +48,24 @@ def test_job_id_follows_the_scheduler(variables, job):
     assert find_job(variables) == job
 
 
-def test_only_tasks_of_another_job_get_one_warning(start, unit):
-    tasks = "for _ in 'ab': cluster.map(abs, range(9))\n"
+REFUSED = """
+for target in cluster, cluster.executor(detach=True):
+    try: target.submit(abs, 1)
+    except dsm.UsageError as error: print(error)
+print("run", runs)
+"""
+
+
+def test_only_tasks_of_another_job_are_refused(start, unit):
+    tasks = "cluster.map(abs, range(9))\n"
     start(tasks + HANG, nodes=2)
     unit.expect("running")
-    for source, job in (tasks, "70"), ("", "71"), (tasks + "print('run', runs)", "72"):
+    for source, job in (tasks, "70"), ("", "71"), (REFUSED, "72"):
         assert start(source, job).wait(TIMEOUT_S) == 0
     unit.expect("run 4")
-    _, warning, _ = unit.log.splitlines()
-    assert "'70'" in warning
-    assert "'72'" in warning
+    _, error, detached_error, _ = unit.log.splitlines()
+    assert error == detached_error
+    assert "job '72', but the nodes were started in batch job '70'" in error
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,11 @@ class Model:
         self.calls += 1
         return {code} + CONSTANT + part.VALUE, self.calls
 """
+REFUSED = """
+for _ in range(2):
+    try: cluster.actor(Model, name="model")
+    except dsm.CodeMismatchError as error: print(error, flush=True)
+"""
 ASK = "os.write(1, b'answer %d %d\\n' % cluster.actor(Model, name='model').ask().result())\n"
 
 
@@ -200,9 +205,9 @@ def test_workers_that_start_together_share_one_new_process(unit, deploy):
     assert "still in use" not in unit.log
 
 
-def test_actor_keeps_its_code_with_a_warning_while_a_master_lives(unit, deploy):
+def test_other_code_for_an_actor_is_refused_while_a_master_lives(unit, deploy):
     master = "if os.fork():\n    os.wait(), print('alone', flush=True), time.sleep(3600)\n"
     deploy("module", master + ASK, waits=False)
     unit.expect("alone")
-    assert deploy("module", code=1) == "0 2"
-    assert re.search(r"keeps running another version of \S+model.py", unit.log)
+    assert deploy("module", REFUSED + ASK.replace("Model, ", ""), code=1) == "0 2"
+    assert len(re.findall(r"runs another version of \S+model.py", unit.log)) == 2

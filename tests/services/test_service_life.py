@@ -121,11 +121,7 @@ def test_service_survives_a_deploy_a_stop_a_kill_and_a_reboot(unit, name, tmp_pa
     shop.master.send_signal(signal.SIGHUP)
     shop.await_workers("v2")
     await_exit(*old)
-    shop.check("deploy", "v2", "v1", "a")
-    (actor,) = unit.find(b"actor:".hex())
-    actor.terminate()
-    eventually(lambda: set(unit.find(b"actor:".hex())) - {actor}, "the actor is replaced")
-    shop.check("replacement", "v2", "v2", "a")
+    shop.check("deploy", "v2", "v2", "a")
 
     shop.get("long")
     unit.expect("long job, start 1")

@@ -330,14 +330,15 @@ while not any(future.running() for future in asked):
     time.sleep(0.01)
 if sys.argv[2] == "killed":
     os.kill(os.getpid(), signal.SIGKILL)
-cluster.close()
+with cluster:
+    sys.exit(3)
 """
 
 
-@pytest.mark.parametrize("how", ["killed", "closed"])
+@pytest.mark.parametrize("how", ["killed", "failed"])
 def test_tasks_of_an_exited_process_are_ended(shared, how):
     result = run(GOES, shared.name, how)
-    assert (result.stderr, result.returncode) == ("", -signal.SIGKILL if how == "killed" else 0)
+    assert (result.stderr, result.returncode) == ("", -signal.SIGKILL if how == "killed" else 3)
     start = time.monotonic()
     assert shared.map(abs, range(-8, 0)) == list(range(8, 0, -1))
     assert time.monotonic() - start < QUICK_S

@@ -80,7 +80,9 @@ def test_task_catches_the_timeout_of_its_subtask(single, log, retries):
 
 
 def test_crash_two_levels_down_names_its_signal_and_spares_both_parents(single, log):
-    _, (_, error) = single.submit(guard, log, "a", guard, (crash, (), {}), LONG).result()
+    _, (_, error) = single.submit(
+        guard, log, "a", guard, (crash, (), {"retries": 1}), LONG
+    ).result()
     assert type(error) is dsm.WorkerLostError
     assert "SIGKILL" in str(error)
     assert [len(pids_of(log, label)) for label in ("a", "a.0", "a.0.0")] == [1, 1, 2]
@@ -141,7 +143,7 @@ def test_task_of_a_pool_catches_the_timeout_of_its_subtask():
     assert (done.stdout, done.stderr) == ("TaskTimeoutError int\n", "")
 
 
-@pytest.mark.parametrize(("host", "guest"), [(LONG, {}), ({}, {"retries": 0})])
+@pytest.mark.parametrize(("host", "guest"), [(LONG, {"retries": 1}), ({}, {})])
 def test_subtask_avoids_a_node_where_a_kill_could_cost_it(name, log, host, guest):
     with dsm.Cluster(nodes=2, name=name) as cluster:
         cluster.submit(guard, log, "host", hold, (), {"node": 1}, node=0, **host)
@@ -159,7 +161,7 @@ def test_subtask_avoids_a_node_where_a_kill_could_cost_it(name, log, host, guest
 def test_forced_interrupt_costs_another_senders_subtask_no_retry(shared, log):
     host = shared.submit(hold, log, "host", node=0)
     await_start(log, "host")
-    parent = shared.submit(guard, log, "a", hold, (), {"node": 0}, node=1)
+    parent = shared.submit(guard, log, "a", hold, (), {"node": 0, "retries": 1}, node=1)
     await_start(log, "a.0")
     host.interrupt(force=True)
     eventually(lambda: len(pids_of(log, "a.0")) == 2, "the subtask starts again")
@@ -196,21 +198,12 @@ def test_limited_executor_takes_the_first_node_that_becomes_idle(shared, log, fi
             task.result()
 
 
-def test_placed_tasks_exceed_max_workers_with_one_warning(shared, log, caplog, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.log._reported", {})
+def test_placed_tasks_cannot_exceed_max_workers(shared):
     await_nodes(shared)
     for limit in (None, shared.node_count):
         shared.executor(limit).at(node=0)
-    assert "max_workers" not in caplog.text
-    with shared.executor(max_workers=1) as pool:
-        held = pool.at(node=0).submit(hold, log, "first")
-        try:
-            await_start(log, "first")
-            assert pool.at(node=1).submit(abs, -1).result(TIMEOUT_S) == 1
-        finally:
-            note(log, "release", "first")
-    assert held.result() == ("first", None)
-    assert caplog.text.count("do not count toward max_workers=1") == 1
+    with pytest.raises(dsm.UsageError, match="max_workers=1"):
+        shared.executor(max_workers=1).at(node=0)
 
 
 def test_buffered_map_batches_within_its_bound_and_accepts_futures(shared):

@@ -48,7 +48,7 @@ def map_with(kind, cluster, function, items, **settings):
             return list(executor.map(function, items))
     if kind == "joblib":
         with joblib.parallel_config("dsm_native", cluster=cluster, **settings):
-            return joblib.Parallel(batch_size=500)(map(joblib.delayed(function), items))
+            return joblib.Parallel(-1, batch_size=500)(map(joblib.delayed(function), items))
     with dsm.Pool(cluster=cluster, **settings) as pool:
         return list(getattr(pool, kind)(function, items))
 
@@ -68,7 +68,7 @@ STEPS = ["unpickling the item", "in the function", "pickling the result", "after
 def test_a_kill_repeats_only_the_running_item(shared, tmp_path, kind, step):
     log, items = tmp_path / "log", list(range(COUNT))
     items[VICTIM] = Fatal(VICTIM, str(log), step, os.getpid())
-    results = map_with(kind, shared, partial(echo, str(log)), items)
+    results = map_with(kind, shared, partial(echo, str(log)), items, retries=1)
     assert [getattr(one, "number", one) for one in results] == list(range(COUNT))
     eventually((tmp_path / "log.killed").exists, "the worker was killed")
     repeated = [VICTIM] if step in ("in the function", "pickling the result") else []
@@ -290,7 +290,7 @@ def test_unusual_items_among_instances_of_a_known_class_are_pickled_as_usual():
 STOPS_IN_A_MAP = """
 import os, signal, sys, dsm_native as dsm
 
-with dsm.attach(sys.argv[1]).executor() as executor:
+with dsm.attach(sys.argv[1]).executor(retries=1) as executor:
     results = executor.map(lambda number: str(number) * 500, range(20_000))
     for number, text in enumerate(results):
         assert text == str(number) * 500

@@ -39,7 +39,7 @@ def map_chunks(kind, cluster, function, items, size):
             return list(executor.map(function, items, chunksize=size))
     if kind == "joblib":
         with joblib.parallel_config("dsm_native", cluster=cluster):
-            parallel = joblib.Parallel(batch_size=size, pre_dispatch="all")
+            parallel = joblib.Parallel(-1, batch_size=size, pre_dispatch="all")
             return parallel(map(joblib.delayed(function), items))
     with dsm.Pool(cluster=cluster) as pool:
         return list(getattr(pool, kind)(function, items, size))
@@ -99,7 +99,8 @@ def test_a_kill_in_a_whole_chunk_repeats_only_the_running_item(shared, tmp_path)
             os.kill(os.getpid(), signal.SIGKILL)
         return number
 
-    assert map_chunks("map", shared, partial(record, []), range(20), 20) == list(range(20))
+    with dsm.Pool(cluster=shared, retries=1) as pool:
+        assert pool.map(partial(record, []), range(20), 20) == list(range(20))
     assert Counter(map(int, (tmp_path / "log").read_text().split())) == Counter([*range(20), 7])
 
 
@@ -222,9 +223,10 @@ def test_a_buffered_map_does_not_split_a_chunk_with_state(shared, buffersize):
         assert list(run(count_visits, items)) == [1, 1, 1, 1, 1, 2, 3, 4]
 
 
-def test_a_buffered_map_reads_no_chunk_of_an_iterator_and_says_so(shared, caplog):
+def test_a_buffered_map_reads_no_chunk_of_an_iterator(shared):
     numbers = itertools.count()
     with shared.executor() as executor:
         executor.map(abs, numbers, chunksize=50, buffersize=2).close()
+        with pytest.raises(dsm.UsageError, match="both chunksize and buffersize"):
+            executor.map([].append, numbers, chunksize=50, buffersize=2)
     assert next(numbers) <= 2
-    assert "ignores chunksize" in caplog.text

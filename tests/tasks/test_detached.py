@@ -59,13 +59,11 @@ def test_a_buffered_map_reads_only_as_far_as_its_buffer(one):
         jobs.map(abs, [1], buffersize=0)
 
 
-def test_map_warns_only_if_its_ignored_chunks_would_matter(one, caplog, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.log._reported", {})
+def test_map_refuses_chunks_only_if_they_would_matter(one):
     jobs = one.executor(detach=True)
     assert list(jobs.map(len, [[1], [2]], chunksize=2)) == [1, 1]
-    assert "ignores chunksize" not in caplog.text
-    assert list(jobs.map(list.pop, [[1, 2]] * 2, chunksize=2)) == [2, 2]
-    assert "ignores chunksize" in caplog.text
+    with pytest.raises(dsm.UsageError, match="chunksize"):
+        jobs.map(list.pop, [[1, 2]] * 2, chunksize=2)
 
 
 def hold(label):
@@ -187,7 +185,7 @@ def test_executors_for_several_hosts_refuse_detached_tasks():
         HostsExecutor(None, detach=True)
 
 
-@pytest.mark.parametrize("retries", [0, 1])
+@pytest.mark.parametrize("retries", [None, 1])
 def test_killed_keeper_uses_one_retry(one, retries):
     label = f"keeper {retries}"
     future = held(one, label, retries=retries)
@@ -199,7 +197,7 @@ def test_killed_keeper_uses_one_retry(one, retries):
         assert future.result(TIMEOUT_S) == label
     else:
         assert isinstance(future.exception(), dsm.WorkerLostError)
-    assert one[f"{label} starts"] == 1 + retries
+    assert one[f"{label} starts"] == 1 + (retries or 0)
 
 
 def test_next_keeper_counts_the_running_task_toward_max_workers(name):
@@ -238,10 +236,3 @@ def test_record_of_a_killed_idle_keeper_is_deleted(one):
 def test_invalid_settings_are_refused(one, settings):
     with pytest.raises(dsm.UsageError):
         one.executor(**settings)
-
-
-def test_other_tasks_are_logged_when_their_submitter_exits(one):
-    source = (
-        "import dsm_native as d, sys, time\nc = d.attach(sys.argv[1]); c.submit(time.sleep, 60)"
-    )
-    assert "1 unfinished tasks end with their submitter" in run(source, one.name).stderr

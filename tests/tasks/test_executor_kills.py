@@ -65,7 +65,7 @@ def test_a_lost_task_runs_again_and_its_worker_is_replaced(cluster, how):
         return x
 
     before = {node.id: node.pid for node in cluster.nodes}
-    assert cluster.submit(once, 7).result(timeout=30) == 7
+    assert cluster.submit(once, 7, retries=1).result(timeout=30) == 7
     eventually(lambda: alive(cluster), "the worker is replaced")
     assert sorted(node.incarnation for node in cluster.nodes) == [1, 1, 2]
     assert sum(before[node.id] != node.pid for node in cluster.nodes) == 1
@@ -108,7 +108,7 @@ def test_hung_task_is_killed_after_its_timeout(cluster, how):
             time.sleep(100)
         return x
 
-    with cluster.executor(task_timeout=1) as pool:
+    with cluster.executor(task_timeout=1, retries=1) as pool:
         start = time.monotonic()
         assert list(pool.map(hang, [1, 2])) == [1, 2]
         assert time.monotonic() - start < 20
@@ -240,7 +240,7 @@ def test_an_initializer_runs_again_in_a_replacement(cluster):
             die("SIGKILL")
         return os.environ.get("COLOUR")
 
-    with cluster.executor(initializer=paint, initargs=("red",)) as pool:
+    with cluster.executor(initializer=paint, initargs=("red",), retries=1) as pool:
         assert list(pool.map(read_environment, range(20))) == ["red"] * 20
 
 

@@ -248,7 +248,7 @@ def test_a_cluster_may_be_closed_while_tasks_wait_for_tasks(name):
 
 
 @pytest.mark.parametrize("timeout", [0, None], ids=["raises", "blocks"])
-def test_deputy_warns_of_an_initializer_that_cannot_run_twice(capfd, timeout):
+def test_deputy_raises_for_an_initializer_that_cannot_run_twice(timeout):
     def shorten_limit():
         from dsm_native.tasks import initializers
 
@@ -261,5 +261,6 @@ def test_deputy_warns_of_an_initializer_that_cannot_run_twice(capfd, timeout):
         first.submit(int).result()
         (ids := cluster.queue("ids")).put(0)
         with cluster.executor(initializer=ids.get, initargs=(True, timeout)) as pool:
-            assert pool.submit(run_subtask).result() == [1]
-    assert "make the initializer repeatable" in capfd.readouterr().err
+            with pytest.raises(dsm.InitializerError, match="make the initializer repeatable"):
+                pool.submit(run_subtask).result()
+            assert pool.submit(abs, -1).result() == 1

@@ -78,19 +78,12 @@ def test_interrupt_spares_the_items_of_the_initializer_and_of_earlier_tasks(shop
     assert shop.queue("jobs").unfinished_tasks == 0
 
 
-def test_next_task_does_not_acknowledge_the_item_of_a_failed_task(capfd, shop):
+@pytest.mark.parametrize("detach", [False, True])
+def test_failed_task_requeues_its_item(shop, detach):
     with pytest.raises(ValueError, match="invalid literal"):
-        shop.submit(lambda: int(sys.jobs.get())).result()
-    assert "between get() and task_done() of queue 'jobs'" in capfd.readouterr().err
-    assert shop.map(process_one, range(2)) == ["b", "c"]
-    shop.restart_nodes()
-    assert shop.queue("jobs").get(timeout=TIMEOUT_S) == "a"
-
-
-def test_later_task_can_drop_the_item_of_a_failed_task(shop):
-    assert shop.submit(lambda: int(sys.jobs.get())).exception()
-    shop.submit(lambda: sys.jobs.task_done()).result()
-    assert shop.queue("jobs").unfinished_tasks == 2
+        shop.executor(detach=detach).submit(lambda: int(sys.jobs.get())).result()
+    assert shop.map(process_one, range(3)) == ["a", "b", "c"]
+    assert shop.queue("jobs").unfinished_tasks == 0
 
 
 def test_interrupted_task_requeues_the_item_of_its_exited_thread(shop):
@@ -115,12 +108,12 @@ def test_acknowledgement_during_an_interrupt_is_reported(capfd, shop):
     assert capfd.readouterr().err.count("will not be delivered again") == 1
 
 
-def test_item_of_a_thread_that_outlives_an_interrupted_task_is_reported(capfd, shop):
+def test_item_of_a_thread_that_outlives_an_interrupted_task_is_requeued(shop):
     def get_in_lasting_thread():
         sys.threads = futures.ThreadPoolExecutor(1)
         sys.threads.submit(sys.jobs.get).result()
         hold(0)
 
     interrupt(shop, shop.submit(get_in_lasting_thread))
-    assert shop.submit(process_one).result() == "b"
-    assert capfd.readouterr().err.count("another thread of its worker") == 1
+    jobs = shop.queue("jobs")
+    assert sorted(jobs.get(timeout=TIMEOUT_S)[0] for _ in range(3)) == ["a", "b", "c"]

@@ -141,7 +141,7 @@ def train(path):
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_attempt_that_lost_its_keeper_yields_no_result(one, tmp_path, number):
-    jobs = one.executor(detach=True)
+    jobs = one.executor(detach=True, retries=1)
     dependent = jobs.submit(str.upper, jobs.submit(train, tmp_path / "started"))
     eventually((tmp_path / "started").exists, "the task runs")
     os.kill(find_keeper(one), number)

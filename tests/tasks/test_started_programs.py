@@ -56,7 +56,7 @@ def abandoned(cluster, where):
 def closed(cluster, where):
     cluster.submit(run_programs, where)
     eventually((where / "program").exists, "it runs")
-    cluster.close()
+    cluster._close(waits=False)
 
 
 @pytest.mark.parametrize(
@@ -94,6 +94,7 @@ with dsm.Cluster(nodes=3, stripes=64) as cluster:
     else:
         while not running.running():
             time.sleep(0.01)
+    cluster._close(waits=False)
 """
 
 

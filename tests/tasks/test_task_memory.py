@@ -349,7 +349,7 @@ asked = [cluster.submit(work, np.full(125_000, 1.0 * number), sys.argv[2]) for n
 while not any(future.running() for future in asked):
     time.sleep(0.01)
 if sys.argv[3] == "closes":
-    cluster.close()
+    cluster._close(waits=False)
 else:
     os.kill(os.getpid(), signal.SIGSTOP)
 """

@@ -333,9 +333,10 @@ def test_short_lived_clients_leak_nothing(shared, tmp_path):
 
     try:
         for size in range(100_000, 100_010):
-            with dsm.attach(shared.name) as attached:
-                for _ in range(4):
-                    attached.submit(wait_for_flag, bytes(size))
+            attached = dsm.attach(shared.name)
+            for _ in range(4):
+                attached.submit(wait_for_flag, bytes(size))
+            attached._close(waits=False)
     finally:
         open(flag, "w").close()
     lent = shared._scheduler.payloads._keys

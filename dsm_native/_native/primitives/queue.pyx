@@ -33,7 +33,7 @@ import collections
 import os
 
 from dsm_native._native import open_items
-from dsm_native._native.open_items import get_ident, name_leftovers
+from dsm_native._native.open_items import get_ident
 from dsm_native._native.primitives.sync_limit import read_limit
 from dsm_native._native.stalls import StalledError
 from dsm_native.exceptions import (
@@ -397,9 +397,6 @@ cdef class QueueCore(SyncCore):
         pid = os.getpid()
         taker = (pid, self._consumer())
         mine = self.open_items.get(taker)
-        if not mine:
-            taker = name_leftovers(taker)
-            mine = self.open_items.get(taker)
         if not mine:
             if any(process != pid for process, _ in list(self.open_items)):
                 raise ForkedError(f"cannot call task_done() on queue {self.name!r}: the parent "

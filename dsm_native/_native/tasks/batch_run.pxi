@@ -30,6 +30,7 @@ cdef class BatchRun:
     cdef bint is_paused          # whether the attempt is finished until the next item starts
     cdef Py_ssize_t kept_count   # the size of `Handle.kept` when it last had no session, or -1
     cdef bytes body
+    cdef object surroundings
     cdef Py_ssize_t at           # the next entry of the stream
     cdef ItemUnpickler unpickler
     cdef ItemPickler pickler
@@ -48,9 +49,7 @@ cdef class BatchRun:
         cdef WorkerEndpoint endpoint = self.endpoint
         cdef uint64_t key = key_of(self.message.sender, self.message.record.function)
         try:
-            if self.message.sender != endpoint.served:
-                endpoint.slow.serve(self.message.sender)
-                endpoint.served = self.message.sender
+            endpoint.serve(&self.message, self.surroundings)
             refusal = endpoint.slow.load(origin_of(&self.message), key)
             if refusal:
                 return self.give_up((RECORD_REFUSED, PAYLOAD_PICKLE, pickle.dumps(refusal)))
@@ -118,6 +117,9 @@ cdef class BatchRun:
                     item = items[self.head.skip + self.started - 1]
                     if type(item) is unsent:
                         raise item.error
+                # Quick items are checked once per tick, until one has changed the surroundings.
+                if self.started > 1 and (endpoint.is_disturbed or not self.unmeasured):
+                    endpoint.restore(&self.message, self.surroundings)
                 if self.head.flags & FLAG_TIMED:
                     endpoint.start_timeout(&self.message)
                 result = function(*item) if star else PyObject_CallOneArg(function, item)
@@ -384,7 +386,8 @@ cdef class BatchRun:
         return 1
 
 
-cdef int run_batch(WorkerEndpoint endpoint, TaskMessage *message, bytes body) except -1:
+cdef int run_batch(WorkerEndpoint endpoint, TaskMessage *message, bytes body,
+                   object surroundings) except -1:
     cdef BatchRun batch = BatchRun.__new__(BatchRun)
     if len(body) < sizeof(BatchHead):
         raise CorruptError(f"node {endpoint.node} cannot receive a batch: its record is cut off")
@@ -393,7 +396,7 @@ cdef int run_batch(WorkerEndpoint endpoint, TaskMessage *message, bytes body) ex
     batch.box, batch.all = endpoint.box(message.sender), dsm_space_mailboxes(endpoint.handle.space)
     batch.attempt = endpoint.attempt_of(message)
     batch.shared = &batch.box.batches[message.record.slot]
-    batch.kept_count = -1
+    batch.kept_count, batch.surroundings = -1, surroundings
     cdef dsm_record_shm *header = &batch.integer_header
     header.kind, header.codec, header.bytes = RECORD_RESULT, CODEC_INT64, sizeof(int64_t)
     header.slot, header.serial = message.record.slot, message.record.serial

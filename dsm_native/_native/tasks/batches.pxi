@@ -84,7 +84,7 @@ cdef class Batch(Task):
         """Mark the batch as no longer wanted and release its inputs, wherever it is."""
         self.is_open = False
         self.receiver = self.function = self.body = self.payloads = None
-        self.map = self.unpickler = self.siblings = None
+        self.map = self.unpickler = self.siblings = self.surroundings = None
 
     cdef Py_ssize_t start_of(self, Py_ssize_t item) noexcept:
         return self.start + item if self.codec else (<Stream>self.payloads).skip(self.start, item)
@@ -104,7 +104,7 @@ cdef class Batch(Task):
         piece.map, piece.payloads, piece.siblings = self.map, self.payloads, self.siblings
         piece.count, piece.start, piece.depth = count, self.start_of(first), self.depth
         piece.cost_ns, piece.weight = self.cost_ns, self.weight * count // self.count
-        piece.is_whole = self.is_whole
+        piece.is_whole, piece.surroundings = self.is_whole, self.surroundings
         return piece
 
     cdef void drop_front(self, Py_ssize_t count) noexcept:

@@ -41,6 +41,7 @@ cdef class MapResults:
     cdef Py_ssize_t base, filled    # the index of results[0], and of the next unordered result
     cdef readonly Py_ssize_t first, created, missing, taken
     cdef readonly Outcome failure   # the first exception to arrive, or None
+    cdef public object loss         # the error of an item that has lost its worker, or None
     cdef readonly Py_ssize_t result_bytes  # of recent results; -1 before the first
     cdef public Py_ssize_t least, most, unread_max
     cdef public object name         # of the function, if the task's function only wraps it
@@ -57,7 +58,7 @@ cdef class MapResults:
     cdef Outcome ending             # for the items that have not started, once the map is stopped
     cdef public bint finishes_retries  # whether a stopped map still repeats a lost item
     cdef set unfinished             # the set that lists this map while results are missing
-    cdef object backlog, lane
+    cdef object backlog, lane, watch
     cdef object calls, callback
     cdef bint calls_at_failure
 
@@ -66,7 +67,7 @@ cdef class MapResults:
                   bint whole=False, Py_ssize_t first=0):
         self.unfinished, self.backlog = submitter.maps, submitter.scheduler._backlog
         self.lane, self.timeout = submitter.lane, submitter.timeout
-        self.retries = submitter.settings.retries
+        self.retries, self.watch = submitter.settings.retries, submitter.scheduler.watch
         self.results, self.failed_blocks, self.unpicklers = [], {}, {}
         self.number = increment(&serials)
         self.first = self.base = self.filled = self.created = self.taken = first
@@ -139,9 +140,11 @@ cdef class MapResults:
 
     cdef int put_outcome(self, Py_ssize_t index, Outcome outcome, Py_ssize_t size) except -1:
         if outcome.kind != RECORD_RESULT:
+            if outcome.position is None:
+                outcome.position = index
             if self.failure is None:
                 self.failure = outcome
-            if self.calls_at_failure:
+            if self.calls_at_failure or self.loss is not None:
                 self.call_back()
             if self.stop_within:
                 block = (index - self.first) // self.stop_within
@@ -194,10 +197,10 @@ cdef class MapResults:
     def call_when_done(self, calls, callback, bint at_failure):
         """Put the callback into the queue when no result is missing. All items must exist.
 
-        With `at_failure`, the first failure suffices.
+        A `loss` suffices too, and with `at_failure` any failure.
         """
         self.calls, self.callback, self.calls_at_failure = calls, callback, at_failure
-        if not self.missing or (at_failure and self.failure is not None):
+        if not self.missing or self.loss is not None or (at_failure and self.failure is not None):
             self.call_back()
 
     # ---- items that do not run or that return from a node --------------------------------------
@@ -378,6 +381,7 @@ cdef class Supply:
     cdef readonly bint more  # whether there may be more items
     cdef readonly Task latest  # the last result of `__next__`, until that is called again
     cdef Function function
+    cdef tuple surroundings
     cdef ItemPickler pickler
     cdef object rest, payloads, is_item_error, is_indivisible
     cdef object chunks       # if not None, the items after the chunk that `rest` iterates over
@@ -392,6 +396,7 @@ cdef class Supply:
     def __cinit__(self, Function function, MapResults receiver, items, payloads,
                   Py_ssize_t chunk=1, is_item_error=None, is_indivisible=None):
         self.function, self.receiver, self.payloads = function, receiver, payloads
+        self.surroundings = receiver.watch.encoded
         self.is_stored = type(items) is list or type(items) is range or type(items) is tuple
         self.rest, self.singles = iter(items), None
         self.handle, self.pickler = payloads._handle, payloads.item_pickler()
@@ -545,7 +550,7 @@ cdef class Supply:
         cdef Batch batch = Batch.__new__(Batch, self.function, owner, owner.created, body, codec,
                                          owner.retries, -1, owner.timeout)
         batch.map, batch.payloads, batch.count = owner, payloads, 0
-        batch.is_whole, self.growing = self.is_whole, None
+        batch.is_whole, batch.surroundings, self.growing = self.is_whole, self.surroundings, None
         return batch
 
     cdef Batch group_of(self, list values, bint is_retry=False):
@@ -636,7 +641,7 @@ cdef class Supply:
             return None
         cdef Task task = Task.__new__(Task, self.function, owner, owner.created, body, codec,
                                       owner.retries, -1, owner.timeout)
-        task.payloads, self.growing = payloads, None
+        task.payloads, task.surroundings, self.growing = payloads, self.surroundings, None
         cdef Py_ssize_t weight = <Py_ssize_t>self.payloads.new_bytes - before + len(body)
         lock_tasks(&hold)
         try:

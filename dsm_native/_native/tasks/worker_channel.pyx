@@ -8,6 +8,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.list cimport PyList_SetItem
 from cpython.mem cimport PyMem_Free, PyMem_Realloc
+from cpython.module cimport PyModule_Check, PyModule_GetDict
 from cpython.ref cimport Py_INCREF
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,
@@ -33,13 +34,14 @@ from dsm_native._native.tasks.mailbox cimport (
     dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes, dsm_store_relaxed_u64,
     listen, Mailbox,
     PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO,
-    RECORD_REFUSED, RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm,
-    dsm_fetch_add_relaxed_u32,
+    RECORD_REFUSED, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_store_relaxed_u32,
+    dsm_wakeup_shm, dsm_fetch_add_relaxed_u32,
 )
 from dsm_native._native.tasks.payload cimport Noted
 from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
 from dsm_native._native.waiting cimport Call, TimedCall
 
+import sys
 from collections import deque
 from itertools import islice
 from pickle import loads
@@ -51,6 +53,7 @@ from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import CorruptError
 
 include "batch_format.pxi"
+include "process_state.pxi"
 
 
 cdef extern from "mem/space.h" nogil:
@@ -103,6 +106,34 @@ cdef class Function(Noted):
         self.list_in(known)  # last, because other threads then find it
 
 
+cpdef object find_last_import():
+    """Return an object that each import and each reload replaces, without running any code.
+
+    Both give their module a new `__spec__`, and move it to the end of `sys.modules`.
+    """
+    try:
+        module = next(reversed(sys.modules.values()))
+    except RuntimeError:  # another thread is importing, and there is no GIL
+        return object()
+    return (<dict>PyModule_GetDict(module)).get("__spec__") if PyModule_Check(module) else module
+
+
+@cython.final
+cdef class SubmitterState(ProcessState):
+    """The state of a process that also covers its module path and its imports."""
+
+    cdef list path
+    cdef object last_import
+
+    def __cinit__(self):
+        self.path, self.last_import = list(sys.path), find_last_import()
+
+    cpdef bint is_current(self) except -1:
+        """Return whether this process still has this state."""
+        return (ProcessState.is_current(self) and self.last_import is find_last_import()
+                and self.path == sys.path)
+
+
 cdef class Outcome:
     """The undecoded result of a task, until `Payloads.read` decodes it."""
 
@@ -111,6 +142,7 @@ cdef class Outcome:
     cdef public int channel          # of the node that last received the task
     cdef public object outcome    # as received; no user code has run on it
     cdef readonly ItemUnpickler unpickler_of_item  # for PAYLOAD_ITEM_PICKLE
+    cdef readonly object position  # in its map, of the item that has failed; otherwise None
 
 
 cdef class Task(Outcome):
@@ -120,6 +152,7 @@ cdef class Task(Outcome):
     """
 
     cdef public Function function
+    cdef public tuple surroundings  # encoded, as they were at submission (nodes/surroundings.py)
     cdef public object receiver  # gets ._complete(task) when answered; None if abandoned
     cdef public Py_ssize_t index  # the receiver's; how many there were here, if it has none
     cdef public object body       # bytes, or with codec 0 the plain argument itself
@@ -171,6 +204,7 @@ cdef class Task(Outcome):
     def completed(self):
         """Mark the task as no longer wanted and release its inputs, wherever it is."""
         self.receiver = self.function = self.body = self.payloads = self.siblings = None
+        self.surroundings = None
 
     def end(self, error):
         """Complete the task with an error that the pool itself raises."""
@@ -185,6 +219,7 @@ cdef class WorkerChannel(Mailbox):
 
     cdef list tasks
     cdef set known                # numbers of functions that the node has
+    cdef tuple surroundings       # those that the node has for the next task
     cdef list surplus             # numbers of functions that the node must still drop
     cdef readonly int in_flight
     cdef readonly list batches    # the tasks in flight that are batches
@@ -227,17 +262,16 @@ cdef class WorkerChannel(Mailbox):
             incarnation = dsm_sender_serving(&call.raw, self.node)
         return incarnation
 
-    def open(self, uint32_t incarnation, uint8_t codec, payload):
+    def open(self, uint32_t incarnation):
         """Start a session with the node's process. Tasks of an earlier one were already abandoned.
 
-        The payload introduces this process and voids the slot's previous sender. It must precede
-        all tasks, because other threads send as soon as this returns. Return False if it does not
-        fit.
+        The first record voids the slot's previous sender. It must precede all tasks, because other
+        threads send as soon as this returns. Return False if it does not fit.
         """
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
         dsm_sender_open(&call, self.node, incarnation)
-        if not self.send_record(RECORD_HELLO, codec, 0, 0, payload):
+        if not self.send_record(RECORD_HELLO, PAYLOAD_PICKLE, 0, 0, b""):
             # The previous sender's records are void, but the node has yet to consume them.
             dsm_wakeup_signal(&self.worker().wakeup)
             dsm_wakeup_signal_second(&self.worker().wakeup)
@@ -274,7 +308,7 @@ cdef class WorkerChannel(Mailbox):
 
     cdef void forget_all(self):
         self.tasks = [None] * DSM_MAILBOX_SLOTS
-        self.known = set()
+        self.known, self.surroundings = set(), None
         self.surplus = []
         self.notices = deque()
         self.batches = []
@@ -320,6 +354,13 @@ cdef class WorkerChannel(Mailbox):
         cdef Function function = task.function
         cdef int slot
         cdef Batch batch = task if type(task) is Batch else None
+        if task.surroundings is not self.surroundings:
+            record.kind, record.codec = RECORD_SETTING, task.surroundings[1]
+            record.slot = record.depth = record.function = record.serial = 0
+            status = self.put(&box.to_node, at, &record, task.surroundings[0])
+            if status != DSM_OK:
+                return status
+            self.surroundings = task.surroundings
         if function.number not in self.known:
             status = self.define(box, at, function)
             if status != DSM_OK:

@@ -10,6 +10,9 @@
 # form one step without a thread switch. In a free-threaded build, that step takes the task lock
 # (task_lock.pyx), and a reply takes the endpoint's critical section.
 #
+# Each task has the surroundings that its sender has sent last. The main thread adopts them only
+# while no other task runs. Otherwise a task with different ones is declined or goes to a deputy.
+#
 # The endpoint of a deputy (dsm_native.tasks.deputies) shares the attempts of its node, but uses
 # none of its rings or counters.
 cimport cython
@@ -54,6 +57,7 @@ from dsm_native.exceptions import CorruptError
 
 include "batch_format.pxi"
 include "output_pipes.pxi"
+include "process_state.pxi"
 
 
 cdef extern from "mem/space.h" nogil:
@@ -96,6 +100,7 @@ cdef struct TaskMessage:  # a record and its origin
     uint64_t session
     int sender
     uint8_t flags  # of a task
+    bint is_guest  # whether it runs in a thread other than the main one
 
 
 cdef inline uint64_t key_of(int sender, uint32_t function) noexcept:
@@ -113,7 +118,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef readonly dict functions
     cdef readonly dict defined   # key → (codec, payload, key of the initializer or 0)
     cdef readonly dict set_up    # key of an initializer that has run → its error, or ""
-    cdef readonly dict settings  # sender → (codec, payload) of its settings
+    cdef readonly dict surroundings  # sender → (codec, payload), for its next tasks
     cdef readonly object slow    # the `TaskRunner` that handles uncommon cases
     cdef readonly object deferred_tasks   # tasks that arrived while a task was running
     cdef readonly list nested    # subtasks that have not started
@@ -127,7 +132,11 @@ cdef class WorkerEndpoint(Mailbox):
     cdef uint32_t answered       # wake-up calls that the subtask thread has handled
     cdef int last                # the sender that was read last, for round-robin
     cdef int stuck               # the sender whose ring was full, or -1
-    cdef int served              # the sender whose settings are active (slow.serve)
+    cdef object served           # the surroundings that `slow.serve` has adopted, or None
+    cdef uint64_t served_variant  # see `variant_of`
+    cdef ProcessState state      # after that call
+    cdef bint is_adopting        # whether the main thread may be changing the surroundings
+    cdef bint is_disturbed       # whether a task with those surroundings has changed them
     cdef object last_batch       # the last task, if it was a batch with pickled items or results
     cdef uint32_t misses         # consecutive replies for which no caller came to wait
     cdef uint64_t started_ns     # of the latest task
@@ -143,13 +152,13 @@ cdef class WorkerEndpoint(Mailbox):
         self.functions = {}
         self.defined = {}
         self.set_up = {}
-        self.settings = {}
+        self.surroundings = {}
         self.deferred_tasks = deque()
         self.nested = []
         self.deferred = []
         self.slow, self.relay = slow, relay
         self.incarnation = self.handle.incarnation()
-        self.last = self.served = self.stuck = -1
+        self.last = self.stuck = -1
         dsm_store_relaxed_u32(&self.worker().running, 0)
         dsm_store_relaxed_u64(&self.worker().main_task, 0)
 
@@ -364,18 +373,19 @@ cdef class WorkerEndpoint(Mailbox):
         if entry is None and self.deferred_tasks and not only_nested:
             entry = self.deferred_tasks.popleft()
         if entry is not None:
-            value = unpacked(&message, entry)
-            self.begin_inside(&message, value)
+            value, surroundings = unpacked(&message, entry)
+            self.begin_inside(&message, value, surroundings)
             return True
         value = self.read(&message)
         if value is NOTHING:
             return False
         if message.record.kind != RECORD_TASK:
             return True
+        surroundings = self.surroundings.get(message.sender)
         if only_nested and not message.record.depth:
-            self.deferred_tasks.append(packed(&message, value))
+            self.deferred_tasks.append(packed(&message, value, surroundings))
         else:
-            self.begin_inside(&message, value)
+            self.begin_inside(&message, value, surroundings)
         return True
 
     def deepest(self):
@@ -403,7 +413,7 @@ cdef class WorkerEndpoint(Mailbox):
         if value is NOTHING:
             return False
         if message.record.kind == RECORD_TASK:
-            entry = packed(&message, value)
+            entry = packed(&message, value, self.surroundings.get(message.sender))
             if message.record.depth:
                 self.nested.append(entry)
             else:
@@ -442,15 +452,15 @@ cdef class WorkerEndpoint(Mailbox):
         if record.kind == RECORD_FORGET:
             self.defined.pop(key, None)
             self.functions.pop(key, None)
-            self.set_up.pop(key, None)
+            if self.set_up.pop(key, None) is not None:
+                self.served = None  # its variables no longer apply
             self.replace_last_batch(None)
             return TAKEN
         if record.kind == RECORD_HELLO:
             self.forget_all(message.sender)
-        if record.kind == RECORD_HELLO or record.kind == RECORD_SETTING:
-            self.settings[message.sender] = (record.codec, value)
-            if self.served == message.sender:
-                self.served = -1
+            return TAKEN
+        if record.kind == RECORD_SETTING:
+            self.surroundings[message.sender] = (record.codec, value)
             return TAKEN
         return value
 
@@ -469,10 +479,14 @@ cdef class WorkerEndpoint(Mailbox):
     def run_now(self, entry):
         """Run a subtask in the calling thread, which is not the main thread."""
         cdef TaskMessage message
-        value = unpacked(&message, entry)
+        cdef bint may_start, differs
+        value, surroundings = unpacked(&message, entry)
+        message.is_guest = True
         try:
-            if self.count_guests(1, message.flags):
-                self.begin(&message, value, message.flags & TASK_KILLABLE)
+            may_start = self.count_guests(1, message.flags)
+            differs = may_start and (self.is_adopting or self.differs(&message, surroundings))
+            if may_start and not (differs and message.flags & TASK_MOVABLE):
+                self.begin(&message, value, surroundings, differs or message.flags & TASK_KILLABLE)
             else:
                 self.send(&message, RECORD_DECLINED, 0, None)
         finally:
@@ -487,34 +501,84 @@ cdef class WorkerEndpoint(Mailbox):
         unlock_tasks(&hold)
         return not (is_endangered and flags & TASK_MOVABLE)
 
+    # ---- surroundings --------------------------------------------------------------------------
+
+    cdef inline uint64_t variant_of(self, TaskMessage *message) except? 1:
+        # The variables of initializers depend on a task's executor, and on whether it is nested.
+        if not self.set_up:
+            return 0
+        definition = self.defined.get(key_of(message.sender, message.record.function))
+        return (<uint64_t>definition[2] if definition else 0) << 1 | (message.record.depth > 0)
+
+    cdef inline bint is_served(self, TaskMessage *message, object surroundings) except -1:
+        return (surroundings is self.served and self.variant_of(message) == self.served_variant
+                and self.state.is_current())
+
+    cdef bint differs(self, TaskMessage *message, object surroundings) except -1:
+        # Returns whether the task needs another directory or other variables than the process has.
+        return not (self.is_served(message, surroundings) or self.slow.can_share(
+            surroundings, key_of(message.sender, message.record.function), message.record.depth))
+
+    cdef int serve(self, TaskMessage *message, object surroundings) except -1:
+        # Adopts the surroundings of a task, or restores them after an earlier task's changes.
+        cdef bint is_again = surroundings is self.served, is_changed
+        try:
+            if not self.is_served(message, surroundings):
+                self.served = None
+                is_changed = self.slow.serve(
+                    surroundings, key_of(message.sender, message.record.function),
+                    message.record.depth, self.is_adopting and not message.is_guest)
+                self.is_disturbed = is_again and (self.is_disturbed or is_changed)
+                self.state, self.served_variant = ProcessState(), self.variant_of(message)
+                self.served = surroundings
+        finally:
+            if not message.is_guest:
+                self.is_adopting = False
+        return 0
+
+    cdef int restore(self, TaskMessage *message, object surroundings) except -1:
+        # Undoes the changes of a batch's earlier items, unless other tasks run meanwhile.
+        cdef Hold hold
+        if message.is_guest:
+            return 0
+        lock_tasks(&hold)
+        self.is_adopting = not self.guests
+        unlock_tasks(&hold)
+        return self.serve(message, surroundings) if self.is_adopting else 0
+
+    # ---- running -------------------------------------------------------------------------------
+
     def run_claimed(self, entry):
         """In a deputy, run a task that its node has claimed."""
         cdef TaskMessage message
-        value = unpacked(&message, entry)
-        self.served = -1  # the node has sent the settings again
-        self.begin_inside(&message, value)
+        value, surroundings = unpacked(&message, entry)
+        self.begin_inside(&message, value, surroundings)
 
-    cdef int begin_inside(self, TaskMessage *message, object value) except -1:
+    cdef int begin_inside(self, TaskMessage *message, object value, object surroundings) except -1:
         cdef Hold hold
         cdef bint delegates
+        message.is_guest = False
+        # A guest that starts between this line and the lock counts as different.
+        cdef bint differs = not self.guests or self.differs(message, surroundings)
         lock_tasks(&hold)
         try:
             self.inside += 1
             self.task, self.depth = message.record.serial, message.record.depth
             self.slot, self.sender = message.record.slot, message.sender
             self.session = message.session
-            delegates = message.flags & TASK_KILLABLE and self.guests
+            delegates = (differs or message.flags & TASK_KILLABLE) and self.guests
             self.is_killable = message.flags & TASK_KILLABLE and not delegates
+            self.is_adopting = not self.guests
         finally:
             unlock_tasks(&hold)
         dsm_store_relaxed_u64(&self.worker().main_task, 0 if delegates else self.task)
         try:
-            self.begin(message, value, delegates)
+            self.begin(message, value, surroundings, delegates)
         finally:
             lock_tasks(&hold)
             try:
                 self.inside -= 1
-                self.is_killable = False
+                self.is_killable = self.is_adopting = False
             finally:
                 unlock_tasks(&hold)
         handle_ready(self.handle)
@@ -541,17 +605,18 @@ cdef class WorkerEndpoint(Mailbox):
         dsm_store_relaxed_u32(&self.worker().doomed, self.incarnation)
         return True
 
-    cdef int begin(self, TaskMessage *message, object value, bint delegates) except -1:
+    cdef int begin(self, TaskMessage *message, object value, object surroundings,
+                   bint delegates) except -1:
         cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
         cdef dsm_worker_shm *worker = self.worker()
         if not self.sender_listens(message.sender, message.session):
             return 0  # the sender left while the task was deferred
         if dsm_load_relaxed_u32(&worker.doomed) == self.incarnation:
             await_kill()
-        if message.sender != self.served and self.relay is None:
-            self.served = -1  # if the claim fails, the previous sender must be admitted again
-            if not self.slow.admit(message.sender):
-                self.deferred.append(packed(message, value))
+        if surroundings is not self.served and self.relay is None:
+            self.served = None  # if the claim fails, the previous sender must be admitted again
+            if not self.slow.admit(surroundings):
+                self.deferred.append(packed(message, value, surroundings))
                 return 0
         if self.relay is None and not dsm_attempt_claim(self.attempt_of(message),
                                                         message.record.serial, started):
@@ -560,16 +625,16 @@ cdef class WorkerEndpoint(Mailbox):
         self.started_ns = started
         try:
             if delegates:
-                self.slow.delegate(origin_of(message), packed(message, value),
+                self.slow.delegate(origin_of(message), packed(message, value, surroundings),
                                    key_of(message.sender, message.record.function))
                 handle_ready(self.handle)
                 return self.account(started)
             if message.record.codec == PAYLOAD_BATCH:
-                return run_batch(self, message, value)
+                return run_batch(self, message, value, surroundings)
             if self.last_batch is not None:
                 self.replace_last_batch(None)
             try:
-                self.run(message, value)
+                self.run(message, value, surroundings)
             except KeyboardInterrupt:  # it may have prevented the reply; a second one is ignored
                 self.send_outcome(message, RECORD_ERROR, PAYLOAD_PICKLE, INTERRUPTED)
         finally:
@@ -603,16 +668,14 @@ cdef class WorkerEndpoint(Mailbox):
         if not self.handle.closed:
             dsm_fetch_add_relaxed_u32(&self.worker().running, <uint32_t>-1 if paused else 1)
 
-    cdef int run(self, TaskMessage *message, object value) except -1:
+    cdef int run(self, TaskMessage *message, object value, object surroundings) except -1:
         cdef dsm_record_shm *record = &message.record
         cdef uint64_t key = key_of(message.sender, record.function)
-        if message.sender != self.served:
-            try:
-                self.slow.serve(message.sender)
-            except BaseException as error:  # the next task tries again
-                self.slow.fail(origin_of(message), error)
-                return 0
-            self.served = message.sender
+        try:
+            self.serve(message, surroundings)
+        except BaseException as error:  # the next task tries again
+            self.slow.fail(origin_of(message), error)
+            return 0
         function = self.functions.get(key)  # after an initializer, namespaces.py loads all pickles
         array = None
         if record.codec == PAYLOAD_ARRAY and function is not None:
@@ -675,14 +738,14 @@ cdef object origin_of(TaskMessage *message):
     return message.sender, message.session, message.record.slot, message.record.serial
 
 
-cdef tuple packed(TaskMessage *message, value):
+cdef tuple packed(TaskMessage *message, value, surroundings):
     return (message.record.depth, message.sender, message.session, message.record.codec,
             message.record.slot, message.record.function, message.record.serial, message.flags,
-            value)
+            value, surroundings)
 
 
-cdef object unpacked(TaskMessage *message, entry):
+cdef tuple unpacked(TaskMessage *message, entry):
     (message.record.depth, message.sender, message.session, message.record.codec,
      message.record.slot, message.record.function, message.record.serial, message.flags,
-     value) = entry
-    return value
+     value, surroundings) = entry
+    return value, surroundings

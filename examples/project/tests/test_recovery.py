@@ -45,7 +45,8 @@ def test_parallel_map_survives_the_kill_of_a_worker(dsm_cluster):
             os.kill(os.getpid(), signal.SIGKILL)
         return number * number
 
-    assert dsm_cluster.map(square, range(100)) == [number * number for number in range(100)]
+    squares = dsm_cluster.map(square, range(100), retries=1)
+    assert squares == [number * number for number in range(100)]
     assert attempts[50] == 2
 
 

@@ -37,13 +37,30 @@ shared=(--wrap "CLUSTER=shop python3 sweep.py")
 first=$(submit -o first.log "${shared[@]}")
 eventually grep -q task first.log
 second=$(submit -o second.log "${shared[@]}")
-eventually grep -q task second.log
-expect "a shared name is reported" 1 grep -c "job '$second'.*job '$first'" second.log
-scancel --signal=KILL --full "$first" "$second"
+eventually grep -q UsageError second.log
+expect "the task of a second job with that name is refused" 1 \
+  grep -c "UsageError: .*job '$second'.*job '$first'" second.log
+expect "the refused task has not run" "" sed -n '/^task /p' second.log
+scancel --signal=KILL --full "$first"
 eventually is_idle
 rm hold
 submit --wait -o third.log "${shared[@]}"
 expect "a killed job's data is reported" 1 grep -c "dsm stop shop" third.log
+
+# Two programs of one job share the nodes, and each task has its own program's surroundings.
+cat >report.py <<'END'
+import os, pathlib
+import dsm_native as dsm
+
+cluster = dsm.open("reports", stripes=16)
+cluster.barrier("opened", 2, timeout=240).wait()
+cluster.submit(lambda: pathlib.Path("report").write_text(os.environ["STAGE"] + "\n"))
+END
+as_user mkdir test production
+submit --wait -o reports.log --wrap \
+  'for stage in test production; do (cd $stage; STAGE=$stage python3 ../report.py) & done; wait'
+expect "each program's task has its directory and variables" $'test\nproduction' \
+  cat test/report production/report
 
 # Each item is logged, and the one with the number STOP lasts until its job ends.
 sed 's|time.sleep(0.05).*|import os; os.write(1, b"<%d>" % item); time.sleep(900 * (item == int(os.environ["STOP"])))|' \

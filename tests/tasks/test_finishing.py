@@ -1,0 +1,59 @@
+"""A normal exit or `close` waits for the submitted tasks. An exception or Ctrl-C cancels them."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+from processes import run
+
+PROGRAM = """
+import atexit, os, pathlib, signal, sys, threading, time
+import dsm_native as dsm
+def save(number):
+    time.sleep(0.02)
+    pathlib.Path(sys.argv[2], str(number)).touch()
+def save_all(target):
+    return [target.submit(save, number) for number in range(5)]
+def interrupt_submitter(pid):
+    time.sleep(0.2)
+    os.kill(pid, signal.SIGINT)
+    time.sleep(600)
+cluster = dsm.open(sys.argv[1], nodes=1, stripes=16, linger=0)
+"""
+GIVE_UP = """
+try: cluster.submit(time.sleep, 600).result(0.01)
+except TimeoutError: pass
+"""
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "save_all(cluster)",
+        "save_all(cluster); cluster.close(); os._exit(0)",
+        "with cluster: save_all(cluster); sys.exit()",
+        "with dsm.Cluster(nodes=1) as owned: results = owned.executor().map(save, range(5))",
+        "cluster.map(abs, [1]); atexit.register(save_all, cluster)",
+        GIVE_UP + "save_all(cluster)",
+    ],
+)
+def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
+    done = run(PROGRAM + ending, name, str(tmp_path))
+    assert (done.returncode, done.stderr, len(os.listdir(tmp_path))) == (0, "", 5)
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "cluster.submit(time.sleep, 600); save_all(cluster); 1 / 0",
+        "cluster.executor().submit(time.sleep, 600); save_all(cluster.executor()); 1 / 0",
+        "with cluster: cluster.submit(time.sleep, 600); save_all(cluster); sys.exit(1)",
+        "cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster)",
+        "cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster); cluster.close()",
+        GIVE_UP,
+    ],
+)
+def test_other_endings_do_not_wait(name, tmp_path, ending):
+    run(PROGRAM + ending, name, str(tmp_path))
+    assert not os.listdir(tmp_path)
