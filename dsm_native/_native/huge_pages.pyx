@@ -6,6 +6,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from libcpp cimport bool as cbool
 from posix.mman cimport MADV_RANDOM, madvise
 
+from dsm_native._native.data_limit import Exemption
 from dsm_native.exceptions import UsageError
 
 
@@ -25,15 +26,18 @@ cdef class SharedMapping:
     """A writable buffer over `length` bytes of a file, aligned for huge pages.
 
     It holds no descriptor, and is unmapped when its last view is dropped. Unless it is `shared`,
-    its writes are private.
+    its writes are private, and it is exempt from `memory_limit`.
     """
 
     cdef uint8_t *start
     cdef readonly uint64_t length
     cdef public object finalizer  # any object, which is released after the unmapping
+    cdef object exemption
     cdef object __weakref__
 
     def __cinit__(self, int descriptor, uint64_t length, uint64_t offset=0, bint shared=True):
+        if not shared:
+            self.exemption = Exemption(length)
         self.start = dsm_os_map(descriptor, offset, length, shared)
         if self.start == NULL:
             PyErr_SetFromErrno(OSError)

@@ -13,10 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar, cast, overload
 
 from dsm_native import attached
-from dsm_native._base.log import warn
 from dsm_native._base.validation import check_count, check_level, check_lock_timeout
 from dsm_native._native.caches.cache import PRESENT
-from dsm_native._native.hooks import resolve
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.prefixes import Prefix
@@ -226,8 +224,7 @@ class Cache(CacheBase, Region[Key, Value]):
         """Return a value in place, as `Region.view` does. A missing value is loaded first.
 
         The result is a private copy if the value is stale or being changed, or if the loaded value
-        is not in the cache, for example because it exceeds the bound. A warning is logged for that,
-        and for a large object that copies its data, such as a random forest.
+        is not in the cache, for example because it exceeds the bound.
 
         Raises:
             KeyNotFoundError: If the key has no value.
@@ -239,7 +236,6 @@ class Cache(CacheBase, Region[Key, Value]):
                 value = self._view(key)  # another process may just have stored it
                 if value is NO_VALUE:
                     value = self[key]
-                    self._view(key, value)  # reports a large copy
             else:
                 value = self._load_for_view(key)
         return memoryview(value) if type(value) is bytes else value
@@ -251,23 +247,7 @@ class Cache(CacheBase, Region[Key, Value]):
         found = obtain(request, partial(self._storage.load, key))
         if found is NO_VALUE:
             raise KeyNotFoundError(key)
-        if (stored := self._view(key, found)) is not NO_VALUE:
-            return stored
-        self._warn_if_above_bound(key, found)
-        return found
-
-    def _warn_if_above_bound(self, key: Key, value: Any) -> None:
-        """Report a loaded value that `view` can never share."""
-        limit = self._settings.size_limit
-        if not limit or limit.counts_entries or self._is_settled(key):
-            return
-        with contextlib.suppress(Exception):  # the caller has its value
-            if (size := resolve("copies").measure_stored(value)) > limit.limit:
-                warn(
-                    "view() cannot share a value of %d bytes, because it exceeds the bound of "
-                    "cache %r, so each call loads a private copy; raise max_bytes",
-                    size, self.name, once=("above the bound", self._handle.name, self.name),
-                )  # fmt: skip
+        return found if (stored := self._view(key)) is NO_VALUE else stored
 
     def remaining(self, key: Key) -> float | None:
         """Return the time until an entry expires. This loads nothing.

@@ -16,7 +16,6 @@ HANDLERS = {
         "_base/threads.py",
         "_native/cluster/handle.pyx",
         "_native/cluster/inherited_locks.pxi",
-        "_native/cluster/inherited_views.pxi",
         "cache/maintenance.py",
         "cache/maintenance.py",
         "cluster/refusals.py",

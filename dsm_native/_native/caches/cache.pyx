@@ -31,7 +31,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
-from dsm_native._native.values.pickles cimport pickle_is_intact, split_parts
+from dsm_native._native.values.pickles cimport pickle_is_intact
 from dsm_native._native.regions.reader cimport SMALL_BYTES, level_of
 from dsm_native._native.values.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,
@@ -49,7 +49,6 @@ import warnings
 from collections import OrderedDict
 from contextvars import ContextVar
 
-from dsm_native._native.hooks import resolve
 from dsm_native._native.regions import mapping_arguments
 from dsm_native._native.regions.reader import missing
 from dsm_native._native.parsing import as_integer
@@ -73,7 +72,6 @@ cdef enum:
     RECENT_NS = 10_000_000  # how far dsm_os_recent_ns may lag
     COPY_BYTES = 256  # about what a process-local copy takes beside its value
     COPIES_BYTES_MAX = 64 << 20
-    MEASURED_BYTES_MIN = 1 << 20  # `view` reports a larger value that it mostly copies
     SWEEP_SLICE = 4096  # tickets
     CALL_KEY_MAX = 240  # characters
 

@@ -108,6 +108,7 @@ cdef class CacheReader(CacheState):
                 or (entry.parsed.trailer.codec == CODEC_PICKLE_BUFFERS
                     and not pickle_is_intact(entry.parsed.value, entry.parsed.value_bytes))):
             return None
+        pinned.isolate()
         entry.data, entry.version = pinned, found.header.version
         if entry.parsed.trailer.holder_count:
             entry.find_living_holders()
@@ -234,11 +235,8 @@ cdef class CacheReader(CacheState):
         handle_ready(self.handle)
         self.count_hit(entry.parsed.trailer.ticket)
 
-    def _view(self, key, copy=MISSING):
-        """Return a large fresh value in place, or the missing marker if it must be copied.
-
-        A caller that has read a `copy` passes it, for a warning if the value has no buffers.
-        """
+    def _view(self, key):
+        """Return a large fresh value in place, or the missing marker if it must be copied."""
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef dsm_read found
@@ -260,25 +258,17 @@ cdef class CacheReader(CacheState):
         if not dsm_entry_parse(found.header.codec, dsm_read_value(call.space, &found),
                                found.header.value_bytes, &parsed):
             return MISSING
-        if not has_view(parsed.trailer.codec):
-            if copy is not MISSING and parsed.value_bytes > MEASURED_BYTES_MIN:
-                resolve("copies").check_copied_view(copy, parsed.value_bytes)
-            return MISSING
-        if ((parsed.trailer.codec == CODEC_PICKLE_BUFFERS
-             and not pickle_is_intact(parsed.value, parsed.value_bytes))
+        if (not has_view(parsed.trailer.codec)
+                or (parsed.trailer.codec == CODEC_PICKLE_BUFFERS
+                    and not pickle_is_intact(parsed.value, parsed.value_bytes))
                 or self.classify(&parsed.trailer) != HIT):
             return MISSING
+        pinned.isolate()
         window = memoryview(pinned)[:parsed.value_bytes]
         if parsed.trailer.codec == CODEC_BYTES:
             return window
-        cdef bint is_wrapped = parsed.trailer.flags & DSM_ENTRY_WRAPPED != 0
-        value = NotImplemented
-        if (parsed.trailer.codec == CODEC_PICKLE_BUFFERS and len(window) > MEASURED_BYTES_MIN
-                and resolve("copies").claim_check(len(window))):
-            value = resolve("copies").open_measured(*split_parts(window), is_wrapped)
-        if value is NotImplemented:
-            value = decode_object(parsed.trailer.codec, window)
-        return value[1] if is_wrapped else value
+        value = decode_object(parsed.trailer.codec, window)
+        return value[1] if parsed.trailer.flags & DSM_ENTRY_WRAPPED else value
 
     # ---- the process-local cache --------------------------------------------------------------
 

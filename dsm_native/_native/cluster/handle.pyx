@@ -23,6 +23,7 @@ from dsm_native._native.cluster.members cimport dsm_lifetime_hand_over
 from dsm_native._native.free_threading cimport (
     HAS_GIL, first_lock_waiter, increment, resume_threads, stop_threads,
 )
+from dsm_native._native.values.view cimport detach_views, release_recent_views
 from libc.stdlib cimport atexit
 from libc.string cimport memset
 import os
@@ -227,6 +228,7 @@ cdef class Handle:
         if self.owner and not dsm_cluster_forked(self.cluster) and not self.detached:
             dsm_cluster_stop(self.cluster)
             dsm_cluster_unlink_own(self.cluster)
+        release_recent_views()
         leave_cluster(self.cluster)
 
     @staticmethod
@@ -411,6 +413,7 @@ cdef class Handle:
             return
         wait_past_waiters(waiter)
         handles.discard(self)
+        release_recent_views()
         with nogil:
             leave_cluster(cluster)
         release_fork_holds(self)

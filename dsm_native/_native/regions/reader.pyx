@@ -24,7 +24,7 @@ from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.replication.group cimport DSM_CODEC_ABSENT
-from dsm_native._native.values.pickles cimport pickle_is_intact, split_parts, unpickled
+from dsm_native._native.values.pickles cimport pickle_is_intact, unpickled
 from dsm_native._native.values.record_codec cimport decode_record, is_record
 from dsm_native._native.values.view cimport PinnedBuffer
 from libc.string cimport memcpy
@@ -32,12 +32,8 @@ from libc.string cimport memcpy
 import warnings
 from types import MethodDescriptorType
 
-from dsm_native._native.hooks import resolve
 from dsm_native._native.parsing import parse_choice
 from dsm_native.exceptions import KeyTypeError
-
-cdef enum:
-    MEASURED_BYTES_MIN = 1 << 20  # `view` reports a larger value that it mostly copies
 
 
 cdef extern from "Python.h":
@@ -469,21 +465,16 @@ cdef class RegionReader:
             length = <uint64_t>window.shape[0]
             codec = strip_stamp(codec, &window[0], &length, &version)
             buffer = memoryview(buffer)[:length]
-        if codec == CODEC_PICKLE_BUFFERS and self.allow_pickle:
-            buffer = memoryview(buffer)
-            if len(buffer) > MEASURED_BYTES_MIN and resolve("copies").claim_check(len(buffer)):
-                value = resolve("copies").open_measured(*split_parts(buffer))
-                if value is not NotImplemented:
-                    return value
         return memoryview(buffer) if codec == CODEC_BYTES else self.decode(codec, buffer)
 
     def view(self, key, *, consistency=None):
         """Return a key's value as a read-only view of shared memory, without copying it.
 
         The view stays valid and unchanged after an overwrite, a delete, `close` or the node's
-        death. It pins the memory while any part of it is referenced. Values smaller than a page are
+        death. It pins the memory while any part of it is referenced. Values of up to 32 KiB are
         copied. So are views beyond the 131,072nd, with a `RuntimeWarning`. Unlike `get`, this does
-        not verify the checksums of the buffers.
+        not verify the checksums of the buffers. A write that ignores the read-only flag, such as
+        `np.add.at`, changes only the views of this process.
 
         Args:
             key: The key to read.
@@ -491,58 +482,18 @@ cdef class RegionReader:
 
         Returns:
             A memoryview for `bytes`. An array, a data frame or another object that pickles with
-            buffers uses the shared buffers. Any other value is returned as by `get`. A warning is
-            logged if most of a large value is copied.
+            buffers uses the shared buffers. Any other value is returned as by `get`.
 
         Raises:
             KeyNotFoundError: If the key is absent.
         """
-        cdef dsm_key encoded
-        cdef unsigned char scratch[8]
-        cdef dsm_read found
-        cdef dsm_status status
-        cdef uint64_t version
         if consistency is not None:
             level_of(consistency)
-        region_ready(self)
-        if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_own_sought_key(self, key, scratch, &encoded)
-        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        status = DSM_RETRY
-        while True:
-            if status == DSM_CORRUPT:
-                status = dsm_read_again(&call, &encoded, &found)
-            else:
-                status = dsm_read_begin(&call, &encoded, &found)
-            if status != DSM_OK:
-                raise fault_error(status, &call.fault, key, 0)
-            if not has_view(found.header.codec):
-                value = self.fetch_long(&encoded, key, &version)
-                if value is MISSING:
-                    continue
-                if found.header.value_bytes > MEASURED_BYTES_MIN:
-                    resolve("copies").check_copied_view(value, found.header.value_bytes)
-                return value
-            status = DSM_TOO_MANY
-            if found.header.flags & DSM_OBJECT_ALIGNED and found.header.value_bytes > SMALL_BYTES:
-                status = dsm_read_pin(&call, &found)
-                if status == DSM_OK and found.header.codec == CODEC_PICKLE_BUFFERS:
-                    if not pickle_is_intact(dsm_read_value(&self.handle.cluster.space, &found),
-                                            found.header.value_bytes):
-                        dsm_read_unpin(&self.handle.cluster.space, &found)
-                        status = DSM_CORRUPT
-                if status == DSM_OK:
-                    return self.view_of(found.header.codec,
-                                        PinnedBuffer.of(self.handle.cluster, &found))
-            if status == DSM_TOO_MANY:
-                copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
-                status = dsm_read_copy(&call, &found, PyBytes_AS_STRING(copy))
-                if status == DSM_OK:
-                    if found.header.value_bytes > SMALL_BYTES:
-                        warnings.warn(NO_PIN, RuntimeWarning)
-                    return self.view_of(found.header.codec, copy)
-            if status != DSM_RETRY and status != DSM_CORRUPT:
-                raise fault_error(status, &call.fault, key, 0)
+        return open_view(self, key, True)
+
+    def _view_in_place(self, key):
+        """Return a view of the stored bytes themselves, which the program must not get."""
+        return open_view(self, key, False)
 
     # ---- listing ------------------------------------------------------------------------------
 
@@ -569,6 +520,53 @@ cdef class RegionReader:
         """Yield (key, value) pairs. Each value is read when its turn comes, so a key that was
         deleted since its stripe was listed is left out."""
         return iterate_items(self)
+
+
+cdef object open_view(RegionReader region, object key, bint isolates):
+    cdef dsm_key encoded
+    cdef unsigned char scratch[8]
+    cdef dsm_read found
+    cdef dsm_status status
+    cdef uint64_t version
+    region_ready(region)
+    if not encode_ascii_key(key, region.handle.space, region.index, &encoded):
+        _keep = encode_own_sought_key(region, key, scratch, &encoded)
+    cdef dsm_call call = dsm_call_make(region.handle.space, 0)
+    status = DSM_RETRY
+    while True:
+        if status == DSM_CORRUPT:
+            status = dsm_read_again(&call, &encoded, &found)
+        else:
+            status = dsm_read_begin(&call, &encoded, &found)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, key, 0)
+        if not has_view(found.header.codec):
+            value = region.fetch_long(&encoded, key, &version)
+            if value is MISSING:
+                continue
+            return value
+        status = DSM_TOO_MANY
+        if found.header.flags & DSM_OBJECT_ALIGNED and found.header.value_bytes > SMALL_BYTES:
+            status = dsm_read_pin(&call, &found)
+            if status == DSM_OK and found.header.codec == CODEC_PICKLE_BUFFERS:
+                if not pickle_is_intact(dsm_read_value(&region.handle.cluster.space, &found),
+                                        found.header.value_bytes):
+                    dsm_read_unpin(&region.handle.cluster.space, &found)
+                    status = DSM_CORRUPT
+            if status == DSM_OK:
+                pinned = PinnedBuffer.of(region.handle.cluster, &found)
+                if isolates:
+                    pinned.isolate()
+                return region.view_of(found.header.codec, pinned)
+        if status == DSM_TOO_MANY:
+            copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
+            status = dsm_read_copy(&call, &found, PyBytes_AS_STRING(copy))
+            if status == DSM_OK:
+                if found.header.value_bytes > SMALL_BYTES:
+                    warnings.warn(NO_PIN, RuntimeWarning)
+                return region.view_of(found.header.codec, copy)
+        if status != DSM_RETRY and status != DSM_CORRUPT:
+            raise fault_error(status, &call.fault, key, 0)
 
 
 include "listing.pxi"

@@ -473,7 +473,8 @@ def load_array(bytes description, region, make_private):
     cdef bytes key = part_of(description, &at, head.key_bytes)[:head.key_bytes]
     if strchr(key, c"@") != NULL:
         return None
-    view = memoryview(region.view(key))
     if strstr(key, READ_ONLY_MARK) == NULL:
-        view = make_private(key, view)
+        view = make_private(key, memoryview(region._view_in_place(key)))
+    else:
+        view = memoryview(region.view(key))
     return rebuild_arrays(description, [view])[0][0][1]
