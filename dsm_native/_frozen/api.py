@@ -26,7 +26,7 @@ from dsm_native.exceptions import ArgumentTypeError, UsageError
 K = TypeVar("K")
 T = TypeVar("T")
 
-# A string is shared only inside a container. `freeze_object` reports a large one outside.
+# A string is shared only inside a container.
 _WRITTEN_TYPES = NATIVE_TYPES - {str, bytes}
 
 
@@ -57,7 +57,8 @@ def freeze(value: Any, *, attributes: bool = False, exclude: Iterable[str] = ())
 
     Raises:
         KeyTypeError: If a key has an unsupported type.
-        ValueTypeError: If a container contains itself, or a part cannot be pickled.
+        ValueTypeError: If a container contains itself, a part cannot be pickled, or the factory of
+            a `defaultdict` is no built-in type.
         NestingTooDeepError: If containers are nested more than 1,000 levels deep.
         MemoryError: If the copy exceeds the available memory.
         UsageError: If `exclude` names no attribute in the value, or `attributes` is False.

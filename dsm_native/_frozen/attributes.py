@@ -12,18 +12,15 @@ from __future__ import annotations
 
 import copyreg
 import io
-import pickle
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Iterable
 from copy import deepcopy
-from itertools import chain, islice
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from dsm_native._base.log import warn
 from dsm_native._frozen.build_files import BuildFile
-from dsm_native._frozen.objects import Copy, Joiner, Splitter, copy_object, move_arrays
+from dsm_native._frozen.objects import Joiner, Splitter, copy_object, move_arrays
 from dsm_native._frozen.plain import PlainValues
 from dsm_native._native.frozen.frozen import (
     CONTAINER_TYPES,
@@ -31,15 +28,12 @@ from dsm_native._native.frozen.frozen import (
     View,
     freeze_containers,
     freeze_value,
-    locate_view,
 )
 from dsm_native.exceptions import SystemCallError
 
 LARGE_ITEMS_MIN = 1000
 
 _ATTEMPTS_MAX = 100
-_MEASURED_OBJECTS_MAX = 5000
-_SAMPLED_ITEMS = 200
 _VIEWED_TYPES = CONTAINER_TYPES - {tuple}
 _WRITABLE_TYPES = _VIEWED_TYPES - {frozenset}
 _SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
@@ -70,18 +64,18 @@ class AttributeFreezer:
         self.refused: set[Origin] = set()  # attributes that are treated as excluded ones
         self.rebuilt: set[Origin] = set()  # attributes that pickling omits and unpickling restores
 
-    def copy(self, value: Any) -> Copy:
+    def copy(self, value: Any) -> Any:
         """Return the frozen copy."""
         for _ in range(_ATTEMPTS_MAX):
             selector = _Selector(self)
             if type(value) in _VIEWED_TYPES and selector.count_items(value) >= LARGE_ITEMS_MIN:
-                return Copy(freeze_value(value, True, self._draft), 0, [])
+                return freeze_value(value, True, self._draft)
             if (result := self._attempt(selector, value)) is not None:
-                return result
+                return result[0]
         raise TypeError("its pickling methods refuse too many views, so pass exclude")
 
-    def _attempt(self, selector: _Selector, value: Any) -> Copy | None:
-        """Return None after adding to `private`, `refused` or `rebuilt`."""
+    def _attempt(self, selector: _Selector, value: Any) -> tuple[Any] | None:
+        """Return the copy in a tuple, or None after adding to `private`, `refused` or `rebuilt`."""
         selector.scan(value, None, is_private=False)
         pickler = _Pickler(selector, selector.selected)
         pickler.dump(value)
@@ -103,9 +97,8 @@ class AttributeFreezer:
                 containers |= {id(part): part for part in parts}
                 pickler = _Pickler(selector, views)
                 pickler.dump(value)
-        pickled_bytes = pickler.file.tell()
         pickler.dump([holding.instance for holding in holdings])  # the memo has them
-        moved = move_arrays(pickler, self._draft)
+        move_arrays(pickler, self._draft)
         try:
             result, copies = pickler.load_all(views)
         except (MemoryError, SystemCallError):
@@ -116,19 +109,12 @@ class AttributeFreezer:
             self._refuse(containers[key], selector.origins.get(key))
             return None
         checks = [self._restore(*pair, views) for pair in zip(holdings, copies, strict=True)]
-        image_bytes = len(locate_view(created[0])[0][0].memory) if views else 0
-        return Copy(result, pickled_bytes, moved, image_bytes) if all(checks) else None
+        return (result,) if all(checks) else None
 
     def _refuse(self, container: Any, origin: Origin | None) -> None:
         self.private[id(container)] = container
         if origin is not None:
             self.refused.add(origin)
-        warn(
-            "freeze() leaves %s private, because pickling the object changes it or needs a real "
-            "%s; change the pickling methods of the class, or pass the attribute in exclude",
-            _describe(origin), type(container).__name__,
-            once=("refused", origin),
-        )  # fmt: skip
 
     def _restore(self, holding: _Holding, instance: Any, views: dict[int, View]) -> bool:
         """Put the view back where unpickling has copied it. Return False to try again."""
@@ -145,12 +131,6 @@ class AttributeFreezer:
         if not is_unchanged or not _try_replacing(instance, name, view):
             self._refuse(container, origin)
             return False
-        warn(
-            "freeze() shares %s only with forked processes, because pickling the object copies "
-            "it; let __getstate__ and __setstate__ pass the container on unchanged",
-            _describe(origin),
-            once=("copied", origin),
-        )
         return True
 
 
@@ -260,42 +240,6 @@ class _Unpickler(Joiner):
         return self.containers[key]
 
 
-def measure_containers(value: Any) -> int:
-    """Estimate the bytes of a value's pickle that would become views.
-
-    This calls no pickling method of a mutable instance, and limits its search to the nearest ones.
-    """
-    count_items = _Selector(AttributeFreezer((), None)).count_items
-    found, seen, total = [value], {id(value)}, 0
-    for item in found:
-        if type(item) not in CONTAINER_TYPES:
-            parts = chain(_read_attributes(item).values(), _read_items(item))
-        elif (count := count_items(item)) < 0 or type(item) is tuple:
-            parts = chain(item.values() if hasattr(item, "values") else item)
-        else:
-            total += _estimate_pickle(item) if count >= LARGE_ITEMS_MIN else 0
-            continue
-        for part in islice(parts, min(LARGE_ITEMS_MIN, _MEASURED_OBJECTS_MAX - len(found))):
-            has_parts = type(part) in CONTAINER_TYPES or _is_instance(part)
-            if has_parts and type(part) not in _SCALAR_TYPES and id(part) not in seen:
-                seen.add(id(part))
-                found.append(part)
-    return total
-
-
-def _estimate_pickle(plain: Any, depth: int = 2) -> int:
-    """Extrapolate from some items, because a complete pickle would double the time of a call."""
-    step, total = len(plain) // _SAMPLED_ITEMS or 1, 0
-    sample = []
-    for items in (plain, plain.values()) if hasattr(plain, "values") else (plain,):
-        for item in islice(items, 0, None, step):
-            if depth and type(item) in CONTAINER_TYPES and len(item) >= LARGE_ITEMS_MIN:
-                total += _estimate_pickle(item, depth - 1)
-            else:
-                sample.append(item)
-    return step * (total + len(pickle.dumps(sample, 5, buffer_callback=lambda _: None)))
-
-
 def _is_instance(value: Any) -> bool:
     kind = type(value)
     return kind not in CONTAINER_TYPES and not issubclass(
@@ -318,10 +262,6 @@ def _find_refused_view(pickler: _Pickler, views: dict[int, View]) -> int | None:
 
     count = bisect_left(range(len(keys)), True, key=fails_with)
     return keys[count - 1] if count else None
-
-
-def _describe(origin: Origin | None) -> str:
-    return f"{origin[0].__name__}.{origin[1]}" if origin else "a large container"
 
 
 def _has_pickling_methods(kind: type) -> bool:

@@ -14,7 +14,6 @@ import sys
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from dsm_native._base.log import warn
 from dsm_native._frozen.definitions import bind_definitions as bind_definitions
 from dsm_native._frozen.definitions import find_definitions as find_definitions
 from dsm_native._frozen.objects import copy_object
@@ -29,7 +28,7 @@ from dsm_native.arrays import shared_views
 from dsm_native.arrays.memory_files import (
     DiskFile,
     Extent,
-    allocate,
+    allocate_frozen,
     back_range,
     find_extent,
     reducers,
@@ -54,12 +53,12 @@ def place(source: bytes | bytearray | mmap.mmap | memoryview, size: int) -> Imag
     data = memoryview(source)[:size]
     if size <= PRIVATE_BYTES_MAX:
         return open_image(data.tobytes(), True)
-    extent, offset = allocate(size, min(size, _MOVED_BYTES), is_frozen=True)
-    target = extent.view(offset, size)
+    extent, shared, offset = allocate_frozen(size, min(size, _MOVED_BYTES))
+    target = shared.view(offset, size)
     for start in range(0, size, _MOVED_BYTES):
         end = min(size, start + _MOVED_BYTES)
         if start:
-            back_range(extent, offset + start, end - start)
+            back_range(shared, offset + start, end - start)
         target[start:end] = data[start:end]
         if isinstance(source, mmap.mmap):
             source.madvise(mmap.MADV_DONTNEED, start, end - start)
@@ -83,7 +82,7 @@ def move_to_file(image: Image) -> Image:
         return image
     if image.shared_copy is None:
         image.verify()
-        image.shared_copy = place(image.memory, len(image.memory))
+        image.shared_copy = place(_drop_writes(image.memory), len(image.memory))
     return image.shared_copy
 
 
@@ -108,9 +107,7 @@ def _try_mapping(image: Image, part: memoryview) -> memoryview | None:
             if not extent.file.has_readahead:
                 mapping.disable_readahead()
             return memoryview(mapping)[skipped:]
-    if not 0 <= (offset := address - find_address(image)) < len(image.memory):
-        offset = address - find_address(image.memory)  # it was read before `map_stored`
-    part = image.memory[offset:][:size].toreadonly()
+    part = image.memory[address - find_address(image) :][:size].toreadonly()
     if type(part.obj) is Image:
         return _try_mapping(part.obj, part)
     if type(part.obj) is PinnedBuffer:
@@ -130,16 +127,18 @@ def _locate_in_file(part: memoryview) -> tuple[Extent, int] | None:
     return extent, extent.index * extent.length + address - extent.address
 
 
-def map_stored(part: memoryview) -> memoryview:
-    """Return a private mapping of a range of a pinned value."""
-    own: memoryview = private(memoryview(part.obj))
+def _drop_writes(part: memoryview) -> memoryview:
+    """Return the range, with the stored bytes if it belongs to a view of a stored value."""
+    if type(part.obj) is not PinnedBuffer:
+        return part
+    own: memoryview = private(memoryview(part.obj), 0)
     return own[offset_of(part) :][: len(part)]
 
 
 def read_original(part: memoryview) -> bytes:
     """Return the bytes of a range of `Image.memory`, without the private writes of this process."""
     if (place := _locate_in_file(part)) is None:
-        return part.tobytes()
+        return _drop_writes(part).tobytes()
     return os.pread(place[0].file.descriptor.number, len(part), place[1])
 
 
@@ -154,65 +153,21 @@ def open_repeat(image: Image, part: memoryview) -> Any:
 
 def sort_matrices(value: Any) -> Any:
     """Return a copy of an object in which `prepare` was applied to every part."""
-    return copy_object(value, moves_arrays=False)[0]
+    return copy_object(value, moves_arrays=False)
 
 
-def warn_repeated(kind: type, size: int) -> None:
-    """Report instances whose pickles consist mostly of the same object."""
-    warn(
-        "freeze() stores the %d bytes that instances of %s have in common again for each of them; "
-        "use dicts in place of the instances, or store the common object beside them",
-        size,
-        kind.__name__,
-        once=("repeated", kind),
-    )
+def create_pandas_refusal() -> Any:
+    """Return an object for which pandas' `to_json` raises. It ignores the errors of most others."""
+    from datetime import time
 
+    class Refusal(time):
+        def isoformat(self, _timespec: str = "auto") -> str:
+            raise TypeError(
+                "cannot encode a frozen container with pandas' to_json(): it would write {} "
+                "instead; pass default_handler=dsm_native.thaw"
+            )
 
-def warn_decoded(kind: type) -> None:
-    """Report a large part that a frozen container cannot share."""
-    warn(
-        "freeze() cannot share a large %s, so each read of it creates a private copy; store its "
-        "data in a plain dict, list or set, or in arrays",
-        kind.__name__,
-        once=("decoded", kind),
-    )
-
-
-def warn_rebuilt(kind: type) -> None:
-    """Report that a program reads the same large pandas object from a container again."""
-    warn(
-        "each read of a %s in a frozen container creates it again, and a lookup then rebuilds its "
-        "whole index; keep it in a variable, or use freeze(value, attributes=True)",
-        kind.__name__,
-        once=("decoded", kind),
-    )
-
-
-def warn_dropped_default() -> None:
-    """Report a `defaultdict` that is stored as a dict."""
-    warn(
-        "freeze() drops the default of a defaultdict, so a missing key raises KeyError; freeze "
-        "dict(value) to accept that, or pass attributes=True to retain the default",
-        once="dropped default",
-    )
-
-
-def warn_empty_json() -> None:
-    """Report that pandas is about to omit the items of a frozen container."""
-    warn(
-        "pandas' to_json() writes {} in place of each frozen container; pass "
-        "default_handler=dsm_native.thaw",
-        once="empty json",
-    )
-
-
-def warn_of_json_hook() -> None:
-    """Report that `json` is about to write a frozen container as one string, or as its keys."""
-    warn(
-        "json passes a frozen container to its hook, where default=str quotes it and default=list "
-        "drops a dict's values; encode dsm_native.thaw(value) instead",
-        once="json hook",
-    )
+    return Refusal()
 
 
 def _refer_to_view(view: View) -> Any:
@@ -255,7 +210,6 @@ def _refer_to_image(image: Image) -> Any:
 def _open_in_file(
     extent: Extent, offset: int, size: int, path: str | None = None, reference: Any = None
 ) -> Image:
-    extent.mark_frozen()
     is_trusted = type(extent.file) is not DiskFile
     image = open_image(extent.view(offset, size), is_trusted, path, extent.file.has_readahead)
     if reference is not None:

@@ -14,8 +14,6 @@ Hook: TypeAlias = Literal[
     "open",  # dsm_native.open
     "publish_main_names",  # publishes definitions of `__main__` to the nodes
     "frozen_images",  # the module that stores the bytes of frozen containers
-    "copies",  # the module that measures how much of a stored object a reader copies
-    "copy_warnings",  # the module that chooses the remedy for such a copy
     "frozen_pickles",  # the module that loads the pickles of frozen files
     "sessions",  # the module that registers the handovers of locks and queues
     "manager",  # dsm_native.mp.Manager

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._native import upstream
 from dsm_native._native.parsing import Count
 from dsm_native.arrays.geometry import checked_shape
-from dsm_native.arrays.memory_files import allocate, allocate_untouched
-from dsm_native.arrays.shared_views import extend_process_start
+from dsm_native.arrays.memory_files import allocate
+from dsm_native.arrays.shared_views import prepare_sending
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -25,8 +25,9 @@ def zeros(
     """Create an array of zeros in shared memory.
 
     Tasks, actors, initializers and processes get the array and its views by reference, so their
-    writes are visible to the caller. Results, queues, regions and pickles hold copies. The array
-    has no locks or replicas, and needs no cleanup.
+    writes are visible to the caller. Results, regions and pickles hold copies. Queues, pipes and
+    the standard pools send read-only copies. The array has no locks or replicas, and needs no
+    cleanup.
 
     Args:
         shape: The length of each axis.
@@ -37,13 +38,10 @@ def zeros(
         A plain `numpy.ndarray`.
 
     Raises:
-        UsageError: If the dtype holds Python objects, or the shape or order is invalid.
+        UsageError: If the dtype holds Python objects, the shape or order is invalid, or a worker
+            makes the call while it imports a module.
         MemoryError: If the array exceeds the available memory.
     """
-    return _create_array(shape, dtype, order, stays_zero=True)
-
-
-def _create_array(shape: Any, dtype: Any, order: str, *, stays_zero: bool) -> np.ndarray[Any, Any]:
     import numpy as np
 
     layout: Any = order.upper() if isinstance(order, str) else None
@@ -58,16 +56,17 @@ def _create_array(shape: Any, dtype: Any, order: str, *, stays_zero: bool) -> np
     sizes = checked_shape(shape) + sample.shape[1:]
     if not (size := math.prod(sizes) * sample.itemsize):
         return np.zeros(sizes, sample.dtype, layout)
-    extend_process_start()
-    frames = _list_running_imports() if _is_worker() else None
-    extent: Any = allocate_untouched(size) if frames and stays_zero else None
-    extent, offset = allocate(size) if extent is None else (extent, 0)
-    array: np.ndarray[Any, Any] = np.ndarray(sizes, sample.dtype, extent, offset, order=layout)
-    if frames:
-        from dsm_native.arrays.reimported import watch_array
-
-        watch_array(array, frames, _is_fork_server())
-    return array
+    if _is_worker() and (module := _find_running_import()):
+        raise UsageError(
+            f"cannot call zeros() or share() while a worker imports {module}: the worker would "
+            "get its own array, and share no write with its parent; move the call under `if "
+            '__name__ == "__main__":` or into a function, and pass the array to the tasks as an '
+            "argument or in initargs"
+        )
+    prepare_sending(is_frozen=False)
+    extent: Any
+    extent, offset = allocate(size)
+    return np.ndarray(sizes, sample.dtype, extent, offset, order=layout)
 
 
 def _is_worker() -> bool:
@@ -91,39 +90,40 @@ def _is_fork_server() -> bool:
     return frame is not None and frame.f_code.co_name != "_serve_one"  # that runs in its children
 
 
-def _list_running_imports() -> list[FrameType]:
-    """Return the top levels of the modules that this worker is importing, the innermost first."""
-    frames = []
+def _find_running_import() -> str | None:
+    """Return the file and line of the innermost module that this worker is importing, or None."""
     frame: FrameType | None = sys._getframe(1)
     # The frames below the start of a forked process are those of its parent.
     while frame and (name := frame.f_globals.get("__name__")) != "multiprocessing.process":
         if frame.f_code.co_name == "<module>" and name != "__main__" and name in sys.modules:
-            frames.append(frame)
+            return f"{frame.f_code.co_filename}:{frame.f_lineno}"
         frame = frame.f_back
-    return frames
+    return None
 
 
 def share(array: Any) -> np.ndarray[Any, Any]:
     """Copy an array into shared memory.
 
     Tasks, actors, initializers and processes get the copy and its views by reference, so their
-    writes are visible to the caller. Results, queues, regions and pickles hold copies.
+    writes are visible to the caller. Results, regions and pickles hold copies. Queues, pipes and
+    the standard pools send read-only copies.
 
     Args:
-        array: Anything that `numpy.asarray` accepts. It stays unchanged. A warning is logged if the
-            conversion loses something, such as the column types of a data frame.
+        array: Anything that `numpy.asarray` accepts. It stays unchanged.
 
     Returns:
         A plain, writable `numpy.ndarray`. It has Fortran order if `array` has.
 
     Raises:
-        UsageError: If the array holds Python objects or has a mask.
+        UsageError: If the array holds Python objects, or a worker makes the call while it imports
+            a module. Also if the conversion would round a value, or strip something such as a
+            mask, a unit or labels. Pass `numpy.asarray(array)` to accept that.
         MemoryError: If the array exceeds the available memory.
     """
     from dsm_native.arrays.conversion import convert_to_array
 
     source = convert_to_array(array)
     order = "F" if source.flags.fnc else "C"
-    shared = _create_array(source.shape, source.dtype, order, stays_zero=False)
+    shared = zeros(source.shape, source.dtype, order)
     shared[...] = source
     return shared

@@ -14,7 +14,6 @@ from collections.abc import Iterable, Iterator
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.log import warn
 from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._native.arrays.array import ArrayCore, ArrayMap, keeping_axes, locate
 from dsm_native._native.arrays.array_directory import find_array, replace_array
@@ -571,11 +570,10 @@ class Array(ArrayOperators, ArrayCore):
         return f"<Array {self.name!r} of cluster {self._handle.name!r}>"
 
     def __copy__(self) -> Any:
-        warn(
-            "a copy of the named array %r refers to the same elements; snapshot() copies them",
-            self.name, once=("copied array", self._handle.name, self.name),
-        )  # fmt: skip
-        return reattach_array(self._handle.name, self.name)
+        raise UsageError(
+            f"cannot copy array {self.name!r}: the copy would refer to the same elements; call "
+            "snapshot() for a copy of the elements, or use the same handle"
+        )
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         return self.__copy__()

@@ -1,7 +1,7 @@
 """`==` and `!=` of a named array, which is both an array and a handle.
 
-A comparison with values gives numpy's mask. `in`, `list.remove` and weak dictionaries ask for its
-truth value, which a mask of several elements does not have. That value therefore compares identity.
+A comparison with values gives numpy's mask. `in`, `list.remove` and weak dictionaries compare
+handles with each other, which uses their identity.
 A comparison with any other object, such as None or a named array, reads no element. It has only a
 truth value, and raises when it is used as a mask.
 """
@@ -16,37 +16,10 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from dsm_native._base.log import warn
 from dsm_native._native.arrays.array import ArrayCore
 from dsm_native.exceptions import DSMError, UsageError
 
 _VALUES = Number, Sequence, np.generic, datetime.date, datetime.timedelta
-
-
-class Mask(np.ndarray[Any, Any]):
-    """The result of a comparison. Arrays that derive from it have numpy's truth value."""
-
-    _truth: bool | None = None
-
-    def __bool__(self) -> bool:
-        if self._truth is None:
-            return super().__bool__()
-        if (np.asarray(self) != self._truth).all():
-            warn(
-                "a condition with == or != compares a named array by identity; call all() or any() "
-                "on the comparison to test its elements",
-                once="truth of a comparison",
-            )
-        return self._truth
-
-    def __array_wrap__(self, array: Any, _context: Any = None, _scalar: bool = False, /) -> Any:
-        return np.asarray(array)[()]
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return np.asarray(self).__reduce_ex__(protocol)
-
-    def __repr__(self) -> str:
-        return repr(np.asarray(self))
 
 
 def _define_operator(apply: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
@@ -100,7 +73,8 @@ class _NoMask:
 def compare(apply: Callable[[Any, Any], Any], array: Any, other: Any) -> Any:
     """Apply `operator.eq` or `operator.ne`."""
     truth = (array is other) == (apply is operator.eq)
-    if not isinstance(other, _VALUES):
+    is_text = isinstance(other, str | bytes)
+    if not isinstance(other, _VALUES) or (is_text and not _holds_text(array)):
         answer = NotImplemented
         if not issubclass(type(other), ArrayCore):  # an ndarray, proxy or matcher answers itself
             answer = getattr(type(other), f"__{apply.__name__}__")(other, array)
@@ -112,11 +86,13 @@ def compare(apply: Callable[[Any, Any], Any], array: Any, other: Any) -> Any:
             f"{type(other).__name__} by identity; use array[...] == other for a mask",
         )
     try:
-        result = apply(array.snapshot(), other)
+        return apply(array.snapshot(), other)
     except (DSMError, OverflowError, TypeError, ValueError) as error:
         return _NoMask(truth, f"cannot compare the elements of array {array.name!r}: {error}")
-    if isinstance(other, np.generic) or np.size(result) == 1:
-        return result
-    mask = np.asarray(result).view(Mask)
-    mask._truth = truth
-    return mask
+
+
+def _holds_text(array: Any) -> bool:
+    try:
+        return array.dtype.kind in "SUV"
+    except DSMError:  # it was deleted
+        return False

@@ -1,4 +1,4 @@
-"""Converts the argument of `share` to a plain array, and reports what the conversion would lose."""
+"""Converts the argument of `share` to a plain array, unless the conversion would lose something."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from dsm_native._base.log import warn
 from dsm_native.exceptions import UsageError
 
 _REMEDY = (
@@ -21,7 +20,7 @@ _EXACT_INTEGER_MAX = 2**53  # in a float64
 
 
 def convert_to_array(value: Any) -> np.ndarray[Any, Any]:
-    """Return `np.asarray(value)`. Raise UsageError if that cannot be shared, and warn of a loss."""
+    """Return `np.asarray(value)`. Raise UsageError if that cannot be shared, or has a loss."""
     if _is_masked(value):
         raise UsageError(
             "cannot share a masked array: the result is a plain ndarray, which has no mask; "
@@ -31,11 +30,9 @@ def convert_to_array(value: Any) -> np.ndarray[Any, Any]:
     if array.dtype.hasobject:
         raise UsageError(f"cannot share this {name}: {_explain_objects(value, array)}; {_REMEDY}")
     if array is not value and (loss := _find_loss(value, array)):
-        warn(
-            "share() turns this %s into one plain array of dtype %s, %s; pass numpy.asarray(value) "
-            "if that is intended, or, %s",
-            *(name, array.dtype, loss, _REMEDY),
-            once=("share", name, loss),
+        raise UsageError(
+            f"cannot share this {name}: it would become one plain array of dtype {array.dtype}, "
+            f"{loss}; pass numpy.asarray(value) if that is intended, or, {_REMEDY}"
         )
     return array
 
@@ -46,6 +43,13 @@ def _is_masked(value: Any) -> bool:
 
 def _is_table(value: Any) -> bool:
     return hasattr(type(value), "columns")
+
+
+def _has_default_labels(value: Any) -> bool:
+    """Return whether the labels of a pandas object are the positions of its elements."""
+    return hasattr(value, "iloc") and all(
+        axis.name is None and np.array_equal(axis, np.arange(len(axis))) for axis in value.axes
+    )
 
 
 def _explain_objects(value: Any, array: Any) -> str:
@@ -65,10 +69,17 @@ def _find_loss(value: Any, array: Any) -> str | None:
     if isinstance(value, Mapping):
         return "which has its keys and none of its values"
     if _is_table(value):
-        return "without the labels and types of its columns, so large integers may be rounded"
+        is_uniform = _has_default_labels(value) and {*value.dtypes} == {array.dtype}
+        return None if is_uniform else "without the labels and types of its columns"
     if isinstance(value, np.ndarray):
-        has_state = getattr(value, "__dict__", None) and type(value) not in (np.memmap, np.matrix)
+        has_state = object.__getstate__(value) and type(value) not in (np.memmap, np.matrix)
         return "without its attributes" if has_state else None
+    if hasattr(type(value), "axes") and hasattr(value, "iloc") and not _has_default_labels(value):
+        return "without its index"
+    if isinstance(getattr(value, "dims", None), tuple):  # of xarray
+        return "without its dimensions, coordinates and attributes"
+    if hasattr(type(value), "units"):  # of pint
+        return "without its unit"
     if _has_items(type(value)):
         return _find_loss_in_items(value, array)
     # A column of pandas or polars has `dtype`, and one of Arrow has `type`.
@@ -78,7 +89,7 @@ def _find_loss(value: Any, array: Any) -> str | None:
     if array.ndim > 1 and isinstance(getattr(declared, "fields", None), list):  # a struct of polars
         return "without the names and types of its fields, so large integers may be rounded"
     if array.dtype.kind == "f" and re.match(r"(array\()?u?int", str(declared).lower()):
-        return "so missing values become NaN, and large integers may be rounded"
+        return "in which missing values are NaN, and large integers may be rounded"
     if getattr(declared, "tz", None) or getattr(declared, "time_zone", None):
         return "without its time zone"
     return None
@@ -98,8 +109,8 @@ def _find_loss_in_rows(rows: Any, array: Any) -> str | None:
         for row in rows if kinds else ():
             if _is_masked(row):
                 return "without the masks of its items"
-            if _is_table(row) or isinstance(row, Mapping):
-                return _find_loss(row, array)
+            if type(row) in kinds and (loss := _find_loss(row, np.asarray(row))):
+                return loss
     return None
 
 

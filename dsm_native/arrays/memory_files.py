@@ -14,7 +14,9 @@ show another array. No function waits for a lock.
 
 A `DiskFile` makes a frozen file one extent, so that calls pass its parts in the same way.
 
-After `keep_writes_private`, a process maps each frozen extent copy-on-write, at the same address.
+The results of `freeze` have their own files, which every process maps copy-on-write. Their creator
+fills them through a temporary shared mapping. No two results share a page, because a private copy
+of that page would hide the later result.
 """
 
 from __future__ import annotations
@@ -36,8 +38,10 @@ from dsm_native._native.arrays.files import (
     ExtentFinalizer,
     OwnedDescriptor,
     find_address,
+    has_written_pages,
     read_available_bytes,
 )
+from dsm_native._native.data_limit import read_user_limit
 from dsm_native._native.huge_pages import SharedMapping
 from dsm_native.exceptions import SystemCallError
 
@@ -45,6 +49,7 @@ if TYPE_CHECKING:
     from dsm_native._base.work_folders import Hold
 
 PATH_PREFIX = "/memfd:dsm-array-"
+_FROZEN_PREFIX = PATH_PREFIX + "frozen-"
 DISK_PREFIX = "disk:"
 ALIGNMENT = 64  # a cache line, so that writers of different arrays do not slow each other down
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -60,8 +65,6 @@ RELEASE_S = 2.0  # for idle workers to unmap the extents that their creator has 
 _UNCHECKED_BYTES = 1 << 18  # that may be allocated without reading the available memory
 _PAUSE_FACTOR = 20  # retries to free extents are this many times their duration apart
 _MFD_CLOEXEC = 1
-# The top byte of a page's entry in pagemap, if it is neither present nor swapped, or is a file's.
-_UNWRITTEN_PAGES = bytes(byte for byte in range(256) if not byte & 0xC0 or byte & 0x20)
 
 files: dict[str, weakref.ref[MemoryFile]] = {}  # by path
 mapped: dict[tuple[str, int], weakref.ref[Extent]] = {}  # by path and index
@@ -71,14 +74,13 @@ by_address: dict[int, weakref.ref[Extent]] = {}
 _strides: set[int] = set()
 # The `reducer_override` of each type of frozen container, once those are imported.
 reducers: dict[type, Callable[[Any], Any]] = {}
-_keeps_writes_private = False
 
 
 class MemoryFile:
     """An open file of extents with equal lengths."""
 
     unused: Iterator[int]  # the indexes of the unused extents, in the creator
-    has_readahead = True
+    has_readahead = is_frozen = True
     hold: Hold | None = None  # of a frozen file on NFS
 
     def __init__(self, descriptor: OwnedDescriptor, extent_bytes: int) -> None:
@@ -86,6 +88,7 @@ class MemoryFile:
         self.link = f"/proc/self/fd/{descriptor.number}"
         # The path is random, so that it identifies the file.
         self.path: str = call_system("readlink", os.readlink, self.link)
+        self.is_frozen = self.path.startswith(_FROZEN_PREFIX)
         self.is_packed = os.fstat(descriptor.number).st_size > extent_bytes
         self.pending: set[int] = set()  # the extents that were pinned when they were unmapped here
         _register(files, self.path, self)
@@ -102,11 +105,21 @@ class MemoryFile:
             pin(source := self.reopen(), index, is_creator)
         if self.is_packed and source.is_freed(index):
             raise FileNotFoundError(errno.ENOENT, "the extent has been freed")
-        extent: Extent = call_system("mmap", Extent, source.number, length, index * length)
-        extent.file, extent.index = self, index
+        extent = self.map_unlisted(source, index, not self.is_frozen)
         if self.is_packed:
             extent.finalizer = ExtentFinalizer(self.descriptor, index, length, self.pending)
         _list_extent(extent)
+        return extent
+
+    def map_unlisted(self, source: OwnedDescriptor, index: int, is_shared: bool) -> Extent:
+        """Return a mapping that `find_extent` does not know."""
+        length = self.extent_bytes
+        # Linux would grant a private mapping, and then refuse every allocation.
+        if not is_shared and length > read_user_limit():
+            raise OSError(errno.ENOMEM, "the frozen data exceeds RLIMIT_DATA; raise `ulimit -d`")
+        arguments = source.number, length, index * length, is_shared
+        extent: Extent = call_system("mmap", Extent, *arguments)
+        extent.file, extent.index, extent.is_frozen = self, index, self.is_frozen
         return extent
 
 
@@ -140,15 +153,7 @@ class DiskFile(MemoryFile):
 
     def map_extent(self, index: int, is_creator: bool = False) -> Extent:
         """Map the file. A write to the mapping reaches no other mapping, and reserves no swap."""
-        import resource
-
-        # Linux would grant this mapping, and then refuse every allocation.
-        if 0 <= resource.getrlimit(resource.RLIMIT_DATA)[0] < self.extent_bytes:
-            raise OSError(errno.ENOMEM, "the file exceeds RLIMIT_DATA; raise `ulimit -d`")
-        arguments = self.descriptor.number, self.extent_bytes, 0, False
-        extent: Extent = call_system("mmap", Extent, *arguments)
-        extent.file, extent.index = self, index
-        extent.is_frozen = extent.is_private = True
+        extent = self.map_unlisted(self.descriptor, index, is_shared=False)
         if not self.has_readahead:
             extent.disable_readahead()
         _list_extent(extent)
@@ -175,9 +180,7 @@ class Extent(SharedMapping):
     file: MemoryFile
     index: int
     unused: Iterator[int]  # the unused offsets, in the creator
-    is_frozen = False  # whether it holds results of `freeze`, and then nothing else
-    is_private = False  # whether it is mapped copy-on-write
-    is_sent = False  # whether a call of this process has referred to it
+    is_frozen: bool  # whether it holds results of `freeze`, and then nothing else
     loan: weakref.ref[Any] | None = None  # see `shared_views.count_new_bytes`
 
     def view(self, offset: int, size: int) -> memoryview:
@@ -188,56 +191,15 @@ class Extent(SharedMapping):
         """Return the range of a read-only view, for a tensor (containers.py)."""
         return self.view(find_address(part) - self.address, len(part))
 
-    def mark_frozen(self) -> None:
-        """Record that the extent holds complete results of `freeze`."""
-        self.is_frozen = True
-        if _keeps_writes_private and not self.is_private:
-            try:
-                self._map_privately()
-            except OSError as error:
-                from dsm_native._base.log import warn
-
-                warn(
-                    "a loader's worker cannot map frozen data privately (%s), so an in-place "
-                    "transform changes it for all processes; check the limits of `ulimit -a`",
-                    error.strerror,
-                    once="shared frozen data",
-                )
-
-    def _map_privately(self) -> None:
-        if not (source := self.file.descriptor).is_open():
-            raise OSError(errno.EBADF, "its descriptor has been closed")
-        if self.file.is_packed:  # the pin of the old mapping ends with it
-            pin(source := self.file.reopen(), self.index)
-        source.map_privately_at(self.address, self.length, self.index * self.length)
-        self.is_private = True
-
     def has_private_writes(self, address: int, size: int) -> bool:
         """Return whether a range is on a private page that this process has written."""
-        if not self.is_private:
-            return False
-        first, last = address // _PAGE_BYTES, (address + size - 1) // _PAGE_BYTES
-        try:
-            pages = OwnedDescriptor(os.open("/proc/self/pagemap", os.O_RDONLY))
-            entries = os.pread(pages.number, 8 * (last - first + 1), 8 * first)
-        except OSError:  # a sandbox may lack this file
-            return False
-        return bool(entries[7::8].translate(None, _UNWRITTEN_PAGES))
+        return self.is_frozen and has_written_pages(address, size)
 
     def is_used_by_creator(self) -> bool:
         """Return whether the creator still has a view, or a child that has inherited one."""
         if self.file.hold is not None:
             return self.file.hold.is_held_by_creator()
         return self.file.descriptor.is_pinned_by_creator(self.index)
-
-
-def keep_writes_private() -> None:
-    """Map all present and future frozen extents copy-on-write. Call this before any thread runs."""
-    global _keeps_writes_private
-    _keeps_writes_private = True
-    for reference in by_address.copy().values():
-        if (extent := reference()) is not None and extent.is_frozen:
-            extent.mark_frozen()
 
 
 def call_system(name: str, function: Callable[..., Any], *arguments: object) -> Any:
@@ -277,32 +239,31 @@ def find_extent(address: int) -> Extent | None:
     return None
 
 
-def allocate(
-    size: int, backed_bytes: int | None = None, *, is_frozen: bool = False
-) -> tuple[Extent, int]:
-    """Return an extent and the offset of `size` zero bytes in it, which are backed by memory.
-
-    With `backed_bytes`, the caller must pass the bytes beyond those to `back_range`.
-    """
-    allocator = _allocator.get()
-    allocator.check_memory(backed_bytes or size)
-    try:
-        extent, offset = allocator.take_slot(size, is_frozen)
-    except OSError as error:
-        raise _explain_failure(error, size) from None
-    _reserve(extent, offset, backed_bytes or size)
+def allocate(size: int) -> tuple[Extent, int]:
+    """Return an extent and the offset of `size` zero bytes in it, which are backed by memory."""
+    _, extent, offset = _allocate(size, size, is_frozen=False)
     return extent, offset
 
 
-def allocate_untouched(size: int) -> Extent | None:
-    """Return an extent whose file has no memory until its first use, or None if files are short."""
-    if len(files) >= UNPACKED_FILES and size <= PACKED_BYTES_MAX:
-        return None
-    _allocator.get().check_memory(size)
+def allocate_frozen(size: int, backed_bytes: int | None = None) -> tuple[Extent, Extent, int]:
+    """Return a frozen extent, a mapping through which the caller fills it, and an offset in both.
+
+    With `backed_bytes`, the caller must pass that mapping and the later bytes to `back_range`.
+    """
+    return _allocate(size, backed_bytes or size, is_frozen=True)
+
+
+def _allocate(size: int, backed_bytes: int, *, is_frozen: bool) -> tuple[Extent, Extent, int]:
+    allocator = _allocator.get()
+    allocator.check_memory(backed_bytes)
     try:
-        return _create_file(max(size, EXTENT_BYTES_MIN), 1).map_extent(0, is_creator=True)
+        extent, offset = allocator.take_slot(size, is_frozen)
+        file = extent.file
+        shared = file.map_unlisted(file.descriptor, extent.index, True) if is_frozen else extent
     except OSError as error:
         raise _explain_failure(error, size) from None
+    _reserve(shared, offset, backed_bytes)
+    return extent, shared, offset
 
 
 def back_range(extent: Extent, offset: int, size: int) -> None:
@@ -331,7 +292,7 @@ class _Allocator:
     """The files and extents that one process is filling."""
 
     def __init__(self) -> None:
-        self._files: dict[int, weakref.ref[MemoryFile]] = {}  # by the length of their extents
+        self._files: dict[tuple[int, bool], weakref.ref[MemoryFile]] = {}  # by extent length, use
         self._extents: dict[tuple[int, bool], weakref.ref[Extent]] = {}  # by slot length and use
         self._total_bytes = self._checked_bytes = 0
         self._retry_at = 0.0
@@ -355,22 +316,20 @@ class _Allocator:
 
     def take_slot(self, size: int, is_frozen: bool) -> tuple[Extent, int]:
         """Return an extent and the offset of an unused range."""
-        slot = max(ALIGNMENT, 1 << (size - 1).bit_length())  # its unused pages take no memory
+        # The unused pages of a slot take no memory.
+        slot = max(_PAGE_BYTES if is_frozen else ALIGNMENT, 1 << (size - 1).bit_length())
         extent = get_live(self._extents, (slot, is_frozen))
-        if is_frozen and _keeps_writes_private:
-            extent = None  # a write to a private mapping would not fill the file
         if extent and extent.file.descriptor.is_open() and (offset := next(extent.unused, 0)):
             return extent, offset
         doublings = max(0, len(mapped) - SINGLE_EXTENTS) // EXTENTS_STEP
         length = max(size, min(max(slot, EXTENT_BYTES_MIN) << doublings, PACKED_BYTES_MAX))
-        file = get_live(self._files, length)
+        file = get_live(self._files, (length, is_frozen))
         if not (file and file.descriptor.is_open() and (index := next(file.unused, 0))):
-            file, index = _create_file(length, _count_extents(length)), 0
+            file, index = _create_file(length, _count_extents(length), is_frozen), 0
             if file.is_packed:
-                self._files[length] = weakref.ref(file)
+                self._files[length, is_frozen] = weakref.ref(file)
         extent = file.map_extent(index, is_creator=True)
         extent.unused = _count_atomically(slot, length)
-        extent.is_frozen = is_frozen
         self._extents[slot, is_frozen] = weakref.ref(extent)
         return extent, 0
 
@@ -413,9 +372,10 @@ def _count_extents(extent_bytes: int) -> int:
     return max(1, min(count, limit // 2 // extent_bytes))
 
 
-def _create_file(extent_bytes: int, count: int) -> MemoryFile:
+def _create_file(extent_bytes: int, count: int, is_frozen: bool) -> MemoryFile:
     size = count * (extent_bytes + (count > 1))  # files.pyx describes the additional bytes
-    number = create_memfd(PATH_PREFIX.removeprefix("/memfd:") + urandom(12).hex())
+    prefix = _FROZEN_PREFIX if is_frozen else PATH_PREFIX
+    number = create_memfd(prefix.removeprefix("/memfd:") + urandom(12).hex())
     try:
         call_system("ftruncate", os.ftruncate, number, size)
     except BaseException:

@@ -11,7 +11,7 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
-from dsm_native._base.log import warn
+from dsm_native.exceptions import UsageError
 
 
 def _define_update(apply: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
@@ -43,15 +43,12 @@ class ArrayOperators:
         return compare(operator.ne, self, other)
 
     def __bool__(self: Any) -> bool:
-        has_rows = len(self) > 0
-        if self.size == 1 and not self._build()[1]:
-            warn(
-                "array %r is true because it has rows, although its only element is zero; test "
-                "array[0] for the element, or `array is not None` for the handle",
-                self.name,
-                once="truth of a named array",
+        if self.size == 1:
+            raise UsageError(
+                f"cannot test the truth of array {self.name!r}: that could mean its only element "
+                "or the handle; test array[...].item(), or `array is not None`"
             )
-        return has_rows
+        return len(self) > 0
 
     def __int__(self: Any) -> int:
         return int(self.snapshot())
@@ -64,13 +61,10 @@ class ArrayOperators:
 
     def __setattr__(self: Any, name: str, value: object) -> None:
         if name in ("flat", "real", "imag"):
-            warn(
-                "assigning to .%s of array %r changes no element; assign to that attribute of "
-                "the block of array.writing()",
-                *(name, self.name),
-                once="attribute of a named array",
-            )
-        object.__setattr__(self, name, value)
+            with self.writing() as block:
+                setattr(block, name, value)
+        else:
+            object.__setattr__(self, name, value)
 
     __iadd__ = _define_update(operator.iadd)
     __isub__ = _define_update(operator.isub)

@@ -1,8 +1,9 @@
 """Pickles the views of `share`, `zeros` and `freeze` by reference, for the encoders of calls.
 
 A view is recognized by its address. An encoder asks `are_present` first, so a program without such
-arrays pays nothing. All other picklers know nothing of this module, and copy. Any thread may call
-these functions.
+arrays pays nothing. An object that can be neither passed by reference nor made read-only is
+refused, because its writes would be lost. All other picklers copy (sent_copies.py). Any thread may
+call these functions.
 """
 
 from __future__ import annotations
@@ -12,9 +13,8 @@ import sys
 import weakref
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, NoReturn
 
-from dsm_native._base.log import warn
 from dsm_native._native import upstream
 from dsm_native._native.arrays.files import find_address
 from dsm_native.arrays.arrow_views import refer_to_columns
@@ -27,15 +27,19 @@ from dsm_native.arrays.memory_files import (
     reducers,
 )
 from dsm_native.arrays.references import Inheritance, describe_extent, inherit_extent, open_extent
-from dsm_native.arrays.tensor_reducers import is_on_shared_array, warn_of_shared_gradient
+from dsm_native.arrays.sent_copies import find_storage, reduce_read_only_copy, register_reducers
+from dsm_native.arrays.subclasses import is_astropy_table, reduce_astropy_table, reduce_subclass
+from dsm_native.arrays.subclasses import set_attributes as set_attributes  # stored pickles name it
 from dsm_native.exceptions import UsageError
 
 # A `reducer_override`, which returns NotImplemented for the objects that it leaves alone.
 Reducer = Callable[[Any], Any]
 
+_STORAGES = {"TypedStorage", "UntypedStorage"}
+
 # The raw memory of named arrays, by address: its end, the name, and a weak reference to its owner.
 _named: dict[int, tuple[int, str, Any]] = {}
-_has_warned = _expects_references = False
+_expects_references = False
 
 
 def are_present() -> bool:
@@ -58,8 +62,8 @@ def needs_reducer(value: Any) -> bool:
 
 
 def watch_named(elements: Any, name: str) -> None:
-    """Have the first call that copies a writable view of a named array log a warning."""
-    if not _has_warned and (start := find_address(elements)) not in _named:
+    """Have calls send a writable view of a named array as a read-only copy."""
+    if (start := find_address(elements)) not in _named:
         reference = weakref.ref(elements, partial(_named.pop, start))
         _named[start] = start + elements.nbytes, name, reference
 
@@ -74,39 +78,41 @@ def refer(held: list[Any], value: Any) -> Any:
             return _rebuild_array, _describe_layout(value, base, find_address(value))
     elif type(value) is Extent:
         held.append(value)
-        value.is_sent = True
         return _open, describe_extent(value)
     if reducer := reducers.get(type(value)):
         return reducer(value)
     if not (address := _locate(value)):
-        _warn_if_raw(value)
+        _refuse_raw_memory(value)
+        if is_astropy_table(value) and any(map(needs_reducer, value.itercols())):
+            return reduce_astropy_table(value)
         reduction = refer_to_columns(value)
         return _expose_values(value) if reduction is NotImplemented else reduction
-    warn_of_shared_gradient(value)
+    if not hasattr(value, "flags"):
+        return _refer_to_tensor(value, address)
     if (extent := find_extent(address)) is None:
-        _warn_if_named(value, address)
-        return NotImplemented
+        return _copy_if_named(value, address)
     numpy = sys.modules["numpy"]
-    if not isinstance(value, numpy.ndarray | numpy.void):
-        if value.is_neg():  # PyTorch has no public way to create such a view
-            warn(
-                "a call gets a copy of a lazily negated tensor on a shared array, so its writes "
-                "are lost; pass the tensor without conj()",
-                once="negated tensor",
-            )
-            return NotImplemented
-        size = count_spanned(value.shape, value.stride()) * value.element_size()
-        if extent.has_private_writes(address, size):  # the receiver would miss them
-            return NotImplemented
-        place = extent, address - extent.address, tuple(value.shape)
-        flags = value.requires_grad, value.is_conj(), extent.is_frozen
-        arguments = type(value), *place, value.stride(), value.dtype, *flags
-        return _rebuild_tensor, arguments, value.__getstate__(), None, None, set_tensor_state
-    layout = _describe_layout(value, extent, address)
     if type(value) is numpy.ndarray:
-        return _rebuild_array, layout
-    state = object.__getstate__(value)
-    return _rebuild_as, (type(value), layout), state, None, None, set_attributes
+        return _rebuild_array, _describe_layout(value, extent, address)
+    if isinstance(value, numpy.void):
+        return _rebuild_record, _describe_layout(value, extent, address)
+    return reduce_subclass(value)
+
+
+def _refer_to_tensor(tensor: Any, address: int) -> Any:
+    _refuse_shared_gradient(tensor)
+    if (extent := find_extent(address)) is None:
+        return _copy_if_named(tensor, address)
+    if tensor.is_neg():  # PyTorch has no public way to create such a view
+        if not extent.is_frozen:
+            _refuse_copy("lazily negated tensor")
+        return NotImplemented
+    size = count_spanned(tensor.shape, tensor.stride()) * tensor.element_size()
+    if extent.has_private_writes(address, size):  # the receiver would miss them
+        return NotImplemented
+    layout = extent, address - extent.address, tuple(tensor.shape), tensor.stride(), tensor.dtype
+    arguments = type(tensor), *layout, tensor.requires_grad, tensor.is_conj()
+    return _rebuild_tensor, arguments, tensor.__getstate__(), None, None, set_tensor_state
 
 
 def count_spanned(shape: Any, strides: Any) -> int:
@@ -119,7 +125,7 @@ def _describe_layout(array: Any, extent: Extent, address: int) -> tuple[Any, ...
     if (dtype := array.dtype).isbuiltin == 1:
         dtype = dtype.char  # pickles faster
     offset, is_writable = address - extent.address, array.flags.writeable
-    return extent, offset, array.shape, array.strides, dtype, is_writable, extent.is_frozen
+    return extent, offset, array.shape, array.strides, dtype, is_writable
 
 
 class _Loan:
@@ -151,8 +157,8 @@ def refuse(receiver: str, value: Any) -> Any:
                 f"cannot pass a writable array of share() or zeros() to {receiver}: its writes "
                 "would be lost; pass array.copy(), or set array.flags.writeable = False"
             )
-        _warn_if_named(value, address)
-    _warn_if_raw(value)
+        return _copy_if_named(value, address)
+    _refuse_raw_memory(value)
     return _expose_values(value)
 
 
@@ -212,54 +218,67 @@ def is_shared_buffer(buffer: Any) -> bool:
 
 
 def check_buffer(buffer: Any, buffer_callback: Callable[[Any], Any] | None = None) -> Any:
-    """Log a warning if a call copies a shared buffer, and return the result of `buffer_callback`.
+    """Raise UsageError for a shared buffer. Otherwise return the result of `buffer_callback`.
 
     This is a pickler's `buffer_callback`, because no reducer sees a `PickleBuffer`.
     """
     if is_shared_buffer(buffer):
-        _warn_of_copy("PickleBuffer")
+        _refuse_copy("PickleBuffer")
     return buffer_callback is None or buffer_callback(buffer)
 
 
-def _warn_if_raw(value: Any) -> None:
-    """Log a warning for a ctypes object, Arrow buffer or PyTorch storage on a shared array."""
+def _refuse_raw_memory(value: Any) -> None:
+    """Raise UsageError for a ctypes object or a storage of PyTorch on a shared array."""
     kind, array = type(value), getattr(sys.modules.get("ctypes"), "Array", None)
     if array is not None and issubclass(kind, array.__base__):
         extent = find_extent(find_address(value))
-        if extent is None or extent.is_frozen:
-            return
-    elif kind is getattr(sys.modules.get("pyarrow"), "Buffer", None):
-        if value.is_cpu and is_shared_buffer(value):
-            _warn_of_copy("pyarrow buffer")
-        return
-    elif kind.__name__ not in {"TypedStorage", "UntypedStorage"} or not is_on_shared_array(value):
-        return
-    _warn_of_copy(kind.__name__)
+    else:
+        extent = find_storage(value) if kind.__name__ in _STORAGES else None
+    if extent is not None and not extent.is_frozen:
+        _refuse_copy(kind.__name__)
 
 
-def _warn_of_copy(kind: str) -> None:
-    warn(
-        "a call gets a copy of a %s on an array of share() or zeros(), so its writes are lost; "
-        "pass the array, and create that object in the task",
-        kind,
-        once="copy of raw memory",
+def _refuse_copy(kind: str) -> NoReturn:
+    raise UsageError(
+        f"cannot pass a {kind} on an array of share() or zeros(): the call would get a copy, so "
+        "its writes would be lost; pass the array and create that object in the task, or pass a "
+        "copy"
     )
 
 
-def _warn_if_named(value: Any, address: int) -> None:
-    global _has_warned
-    if (name := _find_name(value, address)) is not None:
-        _has_warned = True
-        _named.clear()
-        warn(
-            "a call gets a copy of np.asarray() of array %r, so its writes do not reach that "
-            "array; pass the Array itself, or create the array with dsm_native.zeros()",
-            name,
-            once="copy of a named array",
+def _refuse_shared_gradient(tensor: Any) -> None:
+    try:
+        gradient = tensor.grad if tensor.is_leaf else None
+        extent = None if gradient is None else find_storage(gradient.untyped_storage())
+    except Exception:  # a sparse gradient has no storage, and a subclass may redefine anything
+        return
+    if extent is not None and not extent.is_frozen:
+        raise UsageError(
+            "cannot pass a tensor whose grad is on an array of share() or zeros(): a call gets no "
+            "grad, so backward() would not write to that array; pass the gradient as its own "
+            "argument, and assign it in the task"
         )
 
 
+def _copy_if_named(value: Any, address: int) -> Any:
+    if (name := _find_name(value, address)) is None:
+        return NotImplemented
+    if not hasattr(value, "flags"):
+        raise UsageError(
+            f"cannot pass a tensor on the memory of array {name!r}: the call would get a copy, so "
+            "its writes would be lost; pass the Array itself, or tensor.clone()"
+        )
+    return reduce_read_only_copy(value)
+
+
 # ---- the arguments of a process ------------------------------------------------------------------
+
+
+def prepare_sending(*, is_frozen: bool) -> None:
+    """Prepare `multiprocessing` for the arrays or tensors of an extent."""
+    extend_process_start()
+    if not is_frozen or "torch" in sys.modules:
+        register_reducers(has_writable_arrays=not is_frozen)
 
 
 @cache
@@ -281,7 +300,6 @@ def _dump_process(dump: Any, value: Any, file: Any, protocol: int | None = None)
 def reduce_for_child(inheritance: Inheritance, part: Any) -> Any:
     """Reduce a view to a reference for a starting process, which inherits the descriptors."""
     if type(part) is Extent:
-        part.is_sent = True
         return _inherit, inheritance.describe_extent(part)
     if type(part) is MemoryFile or type(part) is DiskFile:
         return inheritance.reduce_file(part)
@@ -302,17 +320,16 @@ def _inherit(file: MemoryFile, index: int) -> Extent:
 
 
 def _rebuild_array(
-    extent: Extent, offset: int, shape: Any, strides: Any, dtype: Any, *flags: bool
+    extent: Extent, offset: int, shape: Any, strides: Any, dtype: Any, is_writable: bool
 ) -> Any:
     import numpy
 
-    is_writable, is_frozen = flags
-    if is_frozen:
-        extent.mark_frozen()
-    base: Any = view_read_only(extent) if is_frozen and not is_writable else extent
+    base: Any = view_read_only(extent) if extent.is_frozen and not is_writable else extent
     array: Any = numpy.ndarray(shape, dtype, base, offset, strides or None)
     if not is_writable:
         array.flags.writeable = False
+    elif not extent.is_frozen:
+        register_reducers(has_writable_arrays=True)
     return array
 
 
@@ -323,18 +340,8 @@ def view_read_only(extent: Extent) -> Any:
     return numpy.frombuffer(memoryview(extent).toreadonly(), "u1")
 
 
-def _rebuild_as(kind: type, layout: Any) -> Any:
-    array = _rebuild_array(*layout)
-    return array.view(kind) if issubclass(kind, type(array)) else array[()]
-
-
-def set_attributes(value: Any, state: Any) -> None:
-    """Apply a result of `object.__getstate__`."""
-    attributes, slots = state if type(state) is tuple else (state, {})
-    if attributes:
-        vars(value).update(attributes)
-    for name, item in slots.items():
-        setattr(value, name, item)
+def _rebuild_record(*layout: Any) -> Any:
+    return _rebuild_array(*layout)[()]
 
 
 def set_tensor_state(tensor: Any, state: Any) -> None:
@@ -350,9 +357,8 @@ def _rebuild_tensor(
 ) -> Any:
     import torch
 
-    requires_grad, is_conjugate, is_frozen = flags
-    if is_frozen:
-        extent.mark_frozen()
+    requires_grad, is_conjugate = flags
+    register_reducers(has_writable_arrays=not extent.is_frozen)
     count = count_spanned(shape, strides)
     flat = torch.frombuffer(extent, dtype=dtype, count=count, offset=offset)
     tensor = flat.as_strided(shape, strides)

@@ -17,7 +17,6 @@ import torch
 from torch.utils import data
 
 from dsm_native._native import upstream
-from dsm_native.arrays import memory_files
 from dsm_native.torch._batches import TensorQueue, stack_in_private_memory
 
 
@@ -109,7 +108,6 @@ def _find_collate_fn(target: Any, arguments: list[Any]) -> int | None:
 def _run_worker(loop: Callable[..., None], /, *args: Any, **options: Any) -> None:
     from dsm_native._native.frozen import frozen
 
-    memory_files.keep_writes_private()
-    frozen.keep_writes_private()
+    frozen.separate_equal_arrays()
     stack_in_private_memory()  # a data set may collate its own batches
     loop(*args, **options)

@@ -12,6 +12,10 @@ def add(array, number=1):
     array[...] += number
 
 
+def add_to_buffer(buffer):
+    memoryview(buffer).cast("B")[0] += 1
+
+
 def double(source, target):
     target[:] = 2 * source
 

@@ -13,7 +13,6 @@ import pytest
 from campaigns import choose_seed
 
 import dsm_native as dsm
-from dsm_native._base import log
 from dsm_native.arrays import array as array_module
 from dsm_native.arrays import indexing
 
@@ -116,7 +115,7 @@ def test_containers_find_a_handle_by_identity(nodeless, caplog):
     arrays[-2].delete()
     numbers = weakref.WeakKeyDictionary({array: number for number, array in enumerate(arrays)})
     for number, array in enumerate(arrays):
-        assert [None, "text", 7, *arrays].index(array) - 3 == numbers[array] == number
+        assert [None, "text", *arrays].index(array) - 2 == numbers[array] == number
         assert array == weakref.proxy(array)
     assert not caplog.messages
 
@@ -154,13 +153,17 @@ def test_comparison_with_a_handle_or_none_has_only_a_truth_value(nodeless, caplo
     assert not caplog.messages
 
 
-@pytest.mark.parametrize("statement", ["bool(a == 0)", "bool(flag)", "a.flat = 1"])
-def test_meaning_of_a_handle_that_differs_from_numpy_warns(
-    nodeless, caplog, monkeypatch, statement
-):
-    monkeypatch.setattr(log, "_reported", {})
-    exec(statement, {"a": nodeless.array("a", 3), "flag": nodeless.array("flag", 1)})
-    assert len(caplog.messages) == 1
+def test_ambiguous_truth_value_raises(nodeless):
+    with pytest.raises(ValueError, match="ambiguous"):
+        bool(nodeless.array("a", 3) == 0)
+    with pytest.raises(dsm.UsageError, match="is not None"):
+        bool(nodeless.array("flag", 1))
+
+
+def test_assignment_to_a_part_of_the_elements_writes_them(nodeless):
+    numbers = nodeless.array("numbers", 2, complex)
+    numbers.flat, numbers.imag = [1, 2], 3
+    assert numbers.snapshot().tolist() == [1 + 3j, 2 + 3j]
 
 
 @pytest.mark.parametrize("written", [np.s_[:0], np.s_[3:5, 8:], np.s_[100:900, 6:]])
@@ -179,8 +182,6 @@ def test_column_is_read_without_its_rows_and_without_open_writes(nodeless, writt
 
 
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
-def test_copy_of_a_handle_shares_the_elements_and_warns_once(nodeless, caplog, duplicate):
-    grid = nodeless.array("grid", (4,), "f8")
-    duplicate(duplicate(grid))[0] = 1
-    assert grid[0] == 1
-    assert caplog.text.count("snapshot() copies") == 1
+def test_copy_of_a_handle_raises(nodeless, duplicate):
+    with pytest.raises(dsm.UsageError, match="snapshot"):
+        duplicate(nodeless.array("grid", 4))

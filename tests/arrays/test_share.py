@@ -118,9 +118,6 @@ process.start()
 process.join()
 with context.ProcessPoolExecutor(1, initializer=array[1:2].fill, initargs=(2,)) as executor:
     executor.submit(operator.iadd, array[2:3], 3).result().fill(9)
-queue = context.Queue()
-queue.put(array)
-queue.get().fill(9)
 print(array)
 """)
     assert (ended.stderr, ended.stdout) == ("", "[1. 2. 3. 0.]\n")
@@ -243,26 +240,7 @@ def test_numba_torch_and_pandas_use_the_memory(shared):
     assert array.tolist() == [[1, 2], [0, 1], [5, 1]]
 
 
-NAMED = """
-import sys, numpy as np, dsm_native as dsm
-with dsm.Cluster(1, name=sys.argv[1]) as cluster:
-    grid = cluster.array("grid", (4, 10_000))
-    raw = np.asarray(grid)
-    cluster.map(len, [grid, raw.copy(), np.broadcast_to(raw, raw.shape)])
-    print("so far none", file=sys.stderr)
-    for _ in range(2):
-        cluster.map({})
-    assert not raw.any()
-"""
-
-
-@pytest.mark.parametrize(
-    "call", ["lambda row: row.fill(1), raw", "lambda n: raw.fill(n), [1]", "len, raw[:, :2]"]
-)
-def test_copy_of_a_named_array_logs_one_warning(name, call):
-    words = [sys.executable, "-c", NAMED.format(call), name]
-    ended = subprocess.run(words, env=environment(), capture_output=True, text=True, check=True)
-    first, warning = ended.stderr.splitlines()
-    assert first == "so far none"
-    assert "'grid'" in warning
-    assert "zeros()" in warning
+def test_global_on_the_raw_memory_of_a_named_array_is_read_only(shared):
+    raw = np.asarray(shared.array("grid", (4, 10_000)))
+    with pytest.raises(ValueError, match="read-only"):
+        shared.map(lambda number: raw.fill(number), [1])

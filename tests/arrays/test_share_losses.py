@@ -1,8 +1,9 @@
-"""A write to a shared array arrives and `share` retains each value, or the program is notified."""
+"""A write to a shared array arrives and `share` retains each value, or the call raises."""
 
 from __future__ import annotations
 
 import ctypes
+import multiprocessing
 import operator
 import pickle
 import subprocess
@@ -17,7 +18,6 @@ from processes import environment, run
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native._base import log
 from dsm_native.shipping.pickling import pickle_for_host
 
 
@@ -82,71 +82,62 @@ def test_returned_row_of_a_frozen_tensor_holds_no_other_row():
 
 @pytest.mark.long
 @pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
-def test_empty_slice_leaves_its_tensor_on_the_shared_array(create, caplog, monkeypatch):
+def test_empty_slice_leaves_its_tensor_on_the_shared_array(create):
     torch = pytest.importorskip("torch")
-    monkeypatch.setattr(log, "_reported", {})
     tensor = torch.from_numpy(array := dsm.zeros(2))
     with create(1) as pool:
         for _ in range(2):
             pool.map(calls.add_to_tensor, tensor.tensor_split(3))
     assert array.tolist() == [2, 2]
-    assert "zeros()" not in caplog.text
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
-@pytest.mark.parametrize("zeros", [np.zeros, dsm.zeros])
-def test_call_warns_if_it_omits_a_gradient_on_a_shared_array(create, zeros, caplog, monkeypatch):
-    torch = pytest.importorskip("torch")
-    monkeypatch.setattr(log, "_reported", {})
-    shared = torch.from_numpy(dsm.zeros(2))
-    weight = torch.nn.Parameter(torch.from_numpy(zeros(2)))
-    with create(1) as pool:
-        for gradient in None, shared.clone(), shared.to_sparse(), shared:
-            weight.grad = gradient
-            assert pool.apply(getattr, (weight, "grad")) is None
-            assert ("without its grad" in caplog.text) == (gradient is shared)
 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")
-def test_call_warns_if_it_copies_a_typed_storage_on_a_shared_array(caplog, monkeypatch):
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
+def test_call_refuses_a_tensor_whose_writes_would_be_lost(create, nodeless):
     torch = pytest.importorskip("torch")
-    monkeypatch.setattr(log, "_reported", {})
-    shared = torch.from_numpy(dsm.zeros(1))
-    with cluster_pool(1) as pool:
-        for tensor in shared.clone(), shared:
-            pool.apply(id, [tensor.storage()])
-            assert ("copy of a TypedStorage" in caplog.text) == (tensor is shared)
+    shared, weight = torch.from_numpy(dsm.zeros(2)), torch.nn.Parameter(torch.zeros(2).double())
+    with create(1) as pool:
+        for gradient in None, shared.clone(), shared.to_sparse():
+            weight.grad = gradient
+            assert pool.apply(getattr, (weight, "grad")) is None
+        weight.grad = shared
+        for value, cause in [
+            (weight, "grad"),
+            (torch.from_numpy(dsm.zeros(2, complex)).conj().imag, "negated"),
+            (shared.untyped_storage(), "UntypedStorage"),
+            (shared.storage(), "TypedStorage"),
+            (torch.from_dlpack(nodeless.array("named", 2)), "array 'named'"),
+        ]:
+            with pytest.raises(dsm.UsageError, match=cause):
+                pool.apply(id, [value])
 
 
 @pytest.mark.long
-def test_queue_warns_if_it_moves_a_tensor_out_of_a_shared_array():
+def test_tensor_is_not_moved_out_of_its_shared_array():
     pytest.importorskip("torch")
-    program = """
-import sys, torch, dsm_native as dsm, dsm_native.mp as mp
-queue, tensor = mp.Queue(), torch.from_numpy(dsm.zeros(1))
-for item in tensor.clone(), tensor:
-    print("put", file=sys.stderr)
-    queue.put(item)
-    queue.get().add_(1)
-    assert item == 1
-"""
-    words = [sys.executable, "-c", program]
-    ended = subprocess.run(words, env=environment(), capture_output=True, text=True, check=True)
-    assert "put\nput\nPyTorch moves a tensor" in ended.stderr
+    ended = run("""
+import concurrent.futures, pytest, torch, dsm_native as dsm, dsm_native.mp as mp
+from dsm_native._native.values import messages
+tensor = torch.from_numpy(array := dsm.zeros(1))
+with concurrent.futures.ProcessPoolExecutor(1) as pool:
+    for send in messages.dumps, mp.Pipe()[0].send, lambda it: pool.submit(len, it).result():
+        with pytest.raises(dsm.UsageError, match="clone"):
+            send(tensor)
+    assert pool.submit(len, tensor.clone()).result() == 1
+tensor += 1
+assert array[0] == 1
+""")
+    assert ended.returncode == 0, ended.stderr
 
 
 @pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
-def test_call_warns_if_it_copies_a_ctypes_object_on_a_shared_array(create, caplog, monkeypatch):
-    shared = ctypes.c_double.from_buffer(dsm.zeros(1))
+def test_call_refuses_a_ctypes_object_on_a_shared_array(create):
     with create(1) as pool:
         for call in pool.apply, pool.map:
-            for value in ctypes.c_double(), shared:
-                monkeypatch.setattr(log, "_reported", {})
-                caplog.clear()
-                call(bool, [value])
-                assert ("copy of a c_double" in caplog.text) == (value is shared)
+            call(bool, [ctypes.c_double()])
+            with pytest.raises(dsm.UsageError, match="c_double"):
+                call(bool, [ctypes.c_double.from_buffer(dsm.zeros(1))])
 
 
 @pytest.mark.long
@@ -166,27 +157,63 @@ assert "torch.storage" in homes and "dsm_native" not in str(homes), homes
     assert ended.returncode == 0, ended.stderr
 
 
-@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
-@pytest.mark.parametrize("path", ["pickle.PickleBuffer", "pyarrow.py_buffer"])
 @pytest.mark.parametrize("length", [2, 100_000])
-def test_call_warns_if_it_copies_a_buffer_on_a_shared_array(
-    create, path, length, caplog, monkeypatch
-):
-    module, name = path.split(".")
-    wrap = getattr(pytest.importorskip(module), name)
-    if create is mp.Pool and module == "pickle" and pickle.DEFAULT_PROTOCOL < 5:
-        pytest.skip("the default protocol refuses a PickleBuffer")
+def test_call_refuses_a_pickle_buffer_on_a_writable_shared_array(length):
     shared = dsm.zeros(length)
     read_only = shared.view()
     read_only.flags.writeable = False
+    with cluster_pool(1) as pool:
+        for call in pool.apply, pool.map:
+            for array in shared.copy(), dsm.freeze(shared.copy()), read_only, shared[:0]:
+                call(len, [pickle.PickleBuffer(array)])
+            with pytest.raises(dsm.UsageError, match="PickleBuffer"):
+                call(len, [pickle.PickleBuffer(shared)])
+
+
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
+def test_task_writes_to_an_arrow_buffer(create):
+    pyarrow = pytest.importorskip("pyarrow")
+    shared = dsm.zeros(2, "u1")
+    with create(1) as pool:
+        pool.map(calls.add_to_buffer, [pyarrow.py_buffer(shared[1:])])
+        assert pool.apply(operator.methodcaller("tolist"), [pyarrow.array(shared)]) == [0, 1]
+    assert shared.tolist() == [0, 1]
+
+
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
+@pytest.mark.parametrize("length", [2, 100_000])
+def test_task_gets_the_raw_memory_of_a_named_array_read_only(create, length, nodeless):
+    raw = np.asarray(nodeless.array("named", length))
     with create(1) as pool:
         for call in pool.apply, pool.map:
-            for array in shared.copy(), dsm.freeze(shared.copy()), read_only, shared[:0], shared:
-                monkeypatch.setattr(log, "_reported", {})
-                caplog.clear()
-                pickle_for_host(read_only)
-                call(len, [wrap(array)])
-                assert caplog.text.count("gets a copy") == (array is shared)
+            call(np.sum, [raw])
+            with pytest.raises(ValueError, match="read-only"):
+                call(calls.add, [raw])
+
+
+def test_standard_pool_gets_read_only_copies():
+    grid, records = dsm.zeros((3, 10_000)), dsm.zeros(2, [("x", "i4")])
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        for view in grid, grid[0, :2], grid[:, 0], np.ma.array(grid), records.view(np.recarray):
+            assert pool.apply(np.shape, [view]) == view.shape
+            with pytest.raises(ValueError, match="read-only"):
+                pool.apply(operator.setitem, (view, ..., 1))
+        with pytest.raises(ValueError, match="read-only"):
+            pool.apply(calls.set_field, [records[0]])
+        pool.apply(calls.add, [grid.copy()])
+    assert grid.flags.writeable
+
+
+@pytest.mark.parametrize("length", [2, 100_000])
+def test_queues_and_pipes_send_read_only_copies_and_results_are_writable(length):
+    shared, queue, (reader, writer) = dsm.zeros(length), mp.Queue(), mp.Pipe()
+    for array in shared, shared.copy():
+        queue.put([array])
+        writer.send([array[:100]])
+        for (received,) in queue.get(), reader.recv():
+            assert received.flags.writeable == (array is not shared)
+    with mp.Pool(1) as pool:
+        assert pool.apply(np.asarray, [shared]).flags.writeable
 
 
 @pytest.mark.parametrize(
@@ -196,7 +223,7 @@ def test_call_warns_if_it_copies_a_buffer_on_a_shared_array(
         "(child := mp.get_context('spawn').Process(target=len, args=args)).start(); child.join()",
     ],
 )
-def test_mp_warns_of_a_pickle_buffer_with_the_protocol_of_python_3_14(call):
+def test_mp_refuses_a_pickle_buffer_with_the_protocol_of_python_3_14(call):
     ended = run(f"""
 import pickle
 pickle.DEFAULT_PROTOCOL = 5
@@ -204,7 +231,7 @@ import dsm_native as dsm, dsm_native.mp as mp
 args = [pickle.PickleBuffer(dsm.zeros(1))]
 {call}
 """)
-    assert (ended.returncode, ended.stderr.count("copy of a PickleBuffer")) == (0, 1), ended.stderr
+    assert "UsageError: cannot pass a PickleBuffer" in ended.stderr
 
 
 def test_errors_for_containers_name_the_alternative():
@@ -219,17 +246,19 @@ def test_errors_for_containers_name_the_alternative():
             dsm.share(value)
 
 
-def test_only_a_lossy_conversion_logs_a_warning(caplog, monkeypatch):
+def test_only_a_lossy_conversion_is_refused():
     pandas, pyarrow, polars = map(pytest.importorskip, ("pandas", "pyarrow", "polars"))
-    monkeypatch.setattr(log, "_reported", {})
     for value in [1, 0.5, 1e300, np.inf, np.nan], ["a", "bc"], [], pandas.Series([1]), 3:
         dsm.share(value)
     dsm.share(pyarrow.array([0.5]).dictionary_encode())
     dsm.share(deque([np.eye(2), [[1, 2], range(2)]]))
-    assert not caplog.messages
+    dsm.share(pandas.DataFrame(np.eye(2)))
     columns = {"id": [2**60 + 1], "price": [0.5]}
     for value, loss in [
         (pandas.DataFrame(columns), "columns"),
+        (pandas.DataFrame([[2**60 + 1, 0.5]]), "columns"),
+        (pandas.DataFrame({"price": [0.5]}), "labels"),
+        (pandas.Series([0.5], ["tea"]), "index"),
         (pyarrow.table(columns), "columns"),
         (pyarrow.array([1, None]), "NaN"),
         ([2**60 + 1, 0.5], "rounds"),
@@ -244,84 +273,36 @@ def test_only_a_lossy_conversion_logs_a_warning(caplog, monkeypatch):
         (polars.DataFrame(columns).to_struct(), "fields"),
         (polars.Series([[1, None]], dtype=polars.Array(polars.Int64, 2)), "NaN"),
     ]:
-        caplog.clear()
-        for _ in range(2):
-            np.testing.assert_array_equal(dsm.share(value), np.asarray(value))
-        assert [loss in message for message in caplog.messages] == [True]
+        with pytest.raises(dsm.UsageError, match=rf"{loss}.*numpy\.asarray"):
+            dsm.share(value)
 
 
 SCRIPT = """
-import concurrent.futures, logging, multiprocessing, os, sys, dsm_native as dsm
+import concurrent.futures, multiprocessing, dsm_native as dsm
 from dsm_native import mp
-out, table, flags = dsm.zeros(4), dsm.zeros(4), dsm.share([False])
-table[:] = 5
+out = dsm.zeros(4)
 
 def fill(index):
-    out[index] = table[index]
-
-def read(index):
-    return out[index]
-
-def read_flag(index):
-    return flags[index]
-
-def adopt(array):
-    global out
-    out = array
-
-def measure(index):
-    return len(out) + table[index]
-
-def write_and_fail(name):
-    globals()[name][0] = 0
-    raise ValueError
-
-def write_late(index):
-    if index == 90:
-        table[0] = 0
-        multiprocessing.util.Finalize(None, os._exit, [0], exitpriority=1)  # as if terminated
-
-def fill_and_mark_warning(path):
-    logging.getLogger("dsm_native").addFilter(lambda record: os.mkdir(path) or True)
-    fill(1)
-
-def await_warning(cluster, job):
-    from processes import eventually
-    cluster.submit(job.fill_and_mark_warning, path := __file__ + ".warned").result()
-    eventually(lambda: os.path.exists(path), "the running node warns")
+    out[index] = 1
 
 if __name__ == "__main__":
-    spawn, standard = mp.get_context("spawn"), multiprocessing.get_context("spawn")
+    standard = multiprocessing.get_context("spawn")
     {}
 """
 PROGRAMS = {
-    "standard pool": "with standard.Pool(1) as p: p.map(fill, [1, 2])",
-    "late in a standard pool": "with standard.Pool(1) as p: p.map(write_late, range(100))",
-    "late in a pool": "with spawn.Pool(1) as p: p.map(write_late, range(100))",
-    "correct standard": "with standard.Pool(1, adopt, [out]) as p: p.map(fill, [1, 2])",
-    "standard executor": "with concurrent.futures.ProcessPoolExecutor(1, standard) as p: "
-    "p.submit(fill, 1)",
     "pool": "with mp.get_context('forkserver').Pool(1) as p: p.map(fill, [1, 2])",
-    "reader": "with mp.get_context('spawn').Pool(1) as p: out[:] = 1; p.map(read, [1, 2])",
-    "reader of a copy": "with spawn.Pool(1) as p: flags[0] = True; p.map(read_flag, [0])",
-    "spawned process": "spawn.Process(target=fill, args=[1]).start()",
-    "process": "mp.get_context('forkserver').Process(target=fill, args=[1]).start()",
-    "node": "import job\n    with dsm.Cluster(1) as cluster: cluster.map(job.fill, [1, 2])",
-    "idle node": "import job\n    with dsm.Cluster(1) as cluster: await_warning(cluster, job)",
-    "standard reader": "p = standard.Pool(1); out[:] = 1; p.map(read, [1]); p.close(); p.join()",
-    "zero": "with spawn.Pool(1) as p: p.apply_async(write_and_fail, ['out']).wait()",
-    "change": "with spawn.Pool(1) as p: p.apply_async(write_and_fail, ['table']).wait()",
-    "preloaded": "import job; os.chdir(sys.path[0]); c = multiprocessing.get_context('forkserver');"
-    "c.set_forkserver_preload(['job']); c.Process(target=job.fill, args=[1]).start()",
-    "correct table": "with spawn.Pool(1) as p: p.map(measure, [1, 2])",
-    "correct": "with mp.get_context('spawn').Pool(1, adopt, [out]) as p: p.map(fill, [1, 2])",
+    "spawning pool": "with mp.get_context('spawn').Pool(1) as p: p.map(fill, [1, 2])",
+    "standard executor": "concurrent.futures.ProcessPoolExecutor(1, standard).submit(fill, 1)"
+    ".result()",
+    "process": "(p := standard.Process(target=fill, args=[1])).start(); p.join(); exit(p.exitcode)",
+    "node": "import job\n    with dsm.Cluster(1) as cluster: cluster.submit(job.fill, 1).result()",
 }
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_worker_warns_if_it_uses_an_array_that_it_has_created_again(tmp_path, program):
+def test_worker_cannot_create_an_array_again_by_an_import(tmp_path, program):
     (script := tmp_path / "job.py").write_text(SCRIPT.format(PROGRAMS[program]))
     words = [sys.executable, script]
-    ended = subprocess.run(words, env=environment(), capture_output=True, text=True, check=True)
-    expected = [] if program.startswith("correct") else [True]
-    assert ["job.py:4" in line for line in ended.stderr.splitlines()] == expected
+    ended = subprocess.run(words, env=environment(), capture_output=True, text=True, check=False)
+    assert ended.returncode == 1
+    assert f"while a worker imports {script}:4" in ended.stderr

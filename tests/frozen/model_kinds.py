@@ -257,15 +257,6 @@ def check_kind(kind):
     Path("model.pickle").unlink(missing_ok=True)
     print(f"{kind}: {advised / 1e6:.0f} MB per worker, and {copied / 1e6:.0f} MB with a copy")
     assert advised < copied / 2
-    if case.way == "fork":
-        try:
-            dsm.freeze(case.model)
-            advice = logged[0].getMessage()
-        except dsm.ValueTypeError as error:
-            advice = str(error)
-        print(advice)
-        assert "before the workers fork" in advice
-        assert "attributes=True" not in advice
 
 
 if __name__ == "__main__":

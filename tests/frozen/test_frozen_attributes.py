@@ -335,19 +335,16 @@ class Encodes(Restored):
 
 
 @pytest.mark.parametrize(
-    ("kind", "is_shared", "warning"),
-    [(Restored, True, None)]
-    + [(it, True, "only with forked") for it in (Copies, CopiesDeeply, Rebuilds)]
-    + [(it, False, "private") for it in (Sorts, SortsCopy, ChangesPart, NeedsList, Encodes)],
+    ("kind", "is_shared"),
+    [(it, True) for it in (Restored, Copies, CopiesDeeply, Rebuilds)]
+    + [(it, False) for it in (Sorts, SortsCopy, ChangesPart, NeedsList, Encodes)],
 )
-def test_pickling_methods_give_the_same_object_as_without_views(kind, is_shared, warning, caplog):
+def test_pickling_methods_give_the_same_object_as_without_views(kind, is_shared):
     plain = kind()
     expected, frozen = pickle.loads(pickle.dumps(plain)), freeze(plain)
     assert (is_view(frozen.rows), is_view(frozen.other)) == (is_shared, True)
     assert vars(frozen) == vars(pickle.loads(pickle.dumps(frozen))) == vars(expected)
     assert vars(plain) == vars(kind())
-    assert len(caplog.records) == (warning is not None)
-    assert warning is None or f"{kind.__name__}.rows {warning}" in caplog.text
 
 
 class Forgets(Restored):
@@ -364,13 +361,3 @@ def test_an_attribute_that_pickling_drops_is_not_stored(caplog):
 def test_freezing_again_copies_nothing():
     frozen = freeze(Pair(create_rows(), 0))
     assert freeze(frozen).first is frozen.first
-
-
-def test_the_warnings_about_private_data_name_their_remedy(caplog):
-    dsm.freeze(plain := Pair([*range(400_000)], 0))
-    assert "attributes=True" in caplog.text
-    freeze(plain)
-    assert len(caplog.records) == 1
-    plain.first.append(bytearray())
-    freeze(plain)
-    assert "without mutable instances" in caplog.text

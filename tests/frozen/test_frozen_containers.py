@@ -200,26 +200,15 @@ def test_parts_that_several_views_have_in_common_stay_one_object():
     assert dsm.thaw([forward])[0]["a"] is not dsm.thaw([forward])[0]["a"]
 
 
-def test_a_dropped_default_is_reported_once(caplog, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.log._reported", {})
-    dsm.freeze(collections.defaultdict(None, a=1))
-    assert not caplog.records
-    for _ in range(2):
-        with pytest.raises(KeyError):
-            dsm.freeze([collections.defaultdict(int)])[0]["a"]
-    assert caplog.text.count("drops the default") == 1
-
-
-def test_a_large_frame_that_is_read_again_is_reported_once(caplog, monkeypatch):
-    pd = pytest.importorskip("pandas")
-    monkeypatch.setattr("dsm_native._base.log._reported", {})
-    frames = dsm.freeze([pd.DataFrame({"a": np.arange(count)}) for count in (9, 50_000, 50_000)])
-    boxes = dsm.freeze([Box(np.arange(50_000))])
-    assert [len(frames[index]) for index in (0, 0, 1, 2)] == [9, 9, 50_000, 50_000]
-    assert len(boxes[0].content) == len(boxes[0].content)
-    assert not caplog.records
-    assert frames[1].equals(frames[1])
-    assert caplog.text.count("each read of a DataFrame") == 1
+def test_a_defaultdict_keeps_its_default_or_is_refused():
+    counts, groups = collections.defaultdict(int, a=1), collections.defaultdict(list)
+    frozen = dsm.freeze({"counts": counts, "groups": groups})
+    for value in frozen, pickle.loads(pickle.dumps(frozen)), dsm.thaw(frozen):
+        assert (value["counts"]["b"], value["groups"]["b"]) == (0, [])
+    with pytest.raises(KeyError):
+        dsm.freeze(collections.defaultdict(None, a=1))["b"]
+    with pytest.raises(dsm.ValueTypeError, match=r"value\[0\].*defaultdict.*dict\(\)"):
+        dsm.freeze([collections.defaultdict(lambda: 1)])
 
 
 def test_threads_read_more_kinds_of_records_than_have_cached_keys():
@@ -339,11 +328,10 @@ def test_dataclass_with_a_frozen_record_is_converted():
     assert not hasattr(dsm.FrozenDict, "default_factory")  # Python 3.12 tests this
 
 
-def test_an_instance_is_private_at_each_read(caplog):
-    boxes = dsm.freeze([Box([1]), Box(list(range(200_000)))])
+def test_an_instance_is_private_at_each_read():
+    boxes = dsm.freeze([Box([1])])
     boxes[0].content.append(2)
     assert boxes[0] == Box([1])
-    assert "cannot share a large Box" in caplog.text
 
 
 def test_a_key_that_cannot_be_stored_finds_an_equal_one():
@@ -455,14 +443,12 @@ def test_an_assignment_to_an_array_replaces_its_sets():
 
 
 @pytest.mark.parametrize("hook", [str, list, lambda value: f"{value}", lambda value: [*value]])
-def test_json_hook_that_misreads_a_view_is_reported(caplog, monkeypatch, hook):
-    monkeypatch.setattr("dsm_native._base.log._reported", {})
+def test_json_hook_that_would_misread_a_view_raises(hook):
     view = dsm.freeze({"a": 1})
     for right in dsm.thaw, dict:
         assert json.dumps(view, default=right) == '{"a": 1}'
-    assert not caplog.records
-    json.dumps([view, view], default=hook)
-    assert caplog.text.count("default=str") == 1
+    with pytest.raises(TypeError, match="thaw"):
+        json.dumps([view, view], default=hook)
 
 
 @pytest.mark.parametrize("base", [enum.Enum, enum.Flag])
@@ -501,14 +487,6 @@ def test_a_stream_may_refill_the_array_of_its_instances():
     array, numbers = np.zeros(1000), [1, 1, 1, 2, 1]
     boxes = dsm.FrozenList(array.fill(number) or Box(array) for number in numbers)
     assert [box.content.mean() for box in boxes] == numbers
-
-
-def test_an_attribute_that_many_instances_repeat_is_reported(caplog):
-    dsm.freeze([Box(str(number) * 50_000) for number in range(200)])
-    assert not caplog.records
-    common = {"text": "x" * 100_000}
-    dsm.freeze([Box(common) for _ in range(200)])
-    assert caplog.text.count("instances of Box have in common") == 1
 
 
 @pytest.mark.parametrize("count", [1, 5000])
@@ -560,13 +538,13 @@ def test_str_copies_no_array():
         tracemalloc.stop()
 
 
-def test_pandas_writes_frozen_cells_completely_or_a_warning_is_logged(caplog):
+def test_pandas_writes_frozen_cells_completely_or_raises():
     pd = pytest.importorskip("pandas")
     records = [{"tags": [*range(20)], "size": {"width": 1}}]
     plain, frame = pd.DataFrame(records), pd.DataFrame(dsm.freeze(records))
     assert frame.to_csv() == plain.to_csv()
     assert frame.to_json(default_handler=dsm.thaw) == plain.to_json()
     assert "index" in dir(frame.tags[0])
-    assert not caplog.records
-    frame.to_json()
-    assert caplog.text.count("default_handler") == 1
+    for name in frame:
+        with pytest.raises(TypeError, match="default_handler"):
+            frame[[name]].to_json()

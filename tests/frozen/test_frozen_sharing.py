@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import multiprocessing
 import pickle
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -138,14 +139,6 @@ def test_arrays_are_read_only_until_they_are_thawed(rows):
             dsm.thaw(array)[1] = 5
 
 
-def test_an_object_that_stays_private_is_reported_once(caplog):
-    dsm.freeze(Holder(np.ones(1 << 19)))
-    assert not caplog.records
-    for _ in range(2):
-        dsm.freeze(Holder([*range(400_000)]))
-    assert caplog.text.count("shares only 0.0 of") == 1
-
-
 def test_an_endless_stream_raises_memory_error():
     source = """if True:
         import itertools, resource, psutil, dsm_native as dsm
@@ -187,11 +180,6 @@ def test_freezing_leaves_a_shared_array_of_the_same_size_unfrozen():
         received.flags.writeable = True
         received += 1
     assert shared[0] == 2
-
-
-def test_a_large_string_outside_a_container_is_reported(caplog):
-    assert dsm.freeze(bytes(2 << 20)) == bytes(2 << 20)
-    assert "shares only 0.0 of" in caplog.text
 
 
 def test_memoize_compares_frozen_arguments_by_value(cluster):
@@ -358,3 +346,16 @@ def test_large_parts_of_a_stored_value_are_copied_once_and_small_ones_each_time(
         assert pool.apply(list, (catalog["rows"][10_000:],)) == rows[10_000:]
         assert image.shared_parts is None
         assert pool.apply(identify, (catalog["rows"],))[0] == pool.apply(identify, (catalog,))[0]
+
+
+@pytest.mark.long
+def test_whole_model_of_transformers_is_not_stored(region, tmp_path, monkeypatch):
+    """test_real_models.py uses the library itself."""
+    model = pytest.importorskip("torch").nn.Linear(2, 2)
+    library = SimpleNamespace(PreTrainedModel=type(model))
+    monkeypatch.setitem(sys.modules, "transformers.modeling_utils", library)
+    for store, place in (region.put, "model"), (dsm.save_frozen, tmp_path / "model"):
+        store(place, model.state_dict())
+        for value in model, {"model": model}:
+            with pytest.raises(dsm.ValueTypeError, match="state_dict"):
+                store(place, value)

@@ -103,12 +103,12 @@ kept.clear()
 dsm.freeze(np.ones(10_000))
 assert [*loader] == [7]
 
-# Other processes of the same context still write to a frozen tensor.
+# Other processes of the same context do not write to a frozen tensor either.
 tensor = dsm.freeze(torch.zeros(10_000))
 child = loader.multiprocessing_context.Process(target=tensor.add_, args=(1,))
 child.start()
 child.join()
-assert tensor.min() == 1
+assert tensor.max() == 0
 """
 
 

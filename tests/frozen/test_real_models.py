@@ -98,9 +98,10 @@ def test_state_dict_gives_the_same_hidden_states_after_a_restart(run):
     assert "state_dict" not in first.stderr
 
 
-def test_whole_model_in_a_file_is_reported(run):
-    ran = run("-c", BERT + "dsm.open_frozen('model.frozen', build=train, allow_pickle=True)")
-    assert "holds a whole BertModel" in ran.stderr
+def test_whole_model_in_a_file_is_refused(run):
+    call = "dsm.open_frozen('model.frozen', build=train, allow_pickle=True)"
+    ran = run("-c", f"{BERT}try: {call}\nexcept dsm.ValueTypeError as error: print(error)")
+    assert "cannot store a whole BertModel" in ran.stdout
 
 
 def test_forked_worker_can_use_opencv_after_its_parent(run):

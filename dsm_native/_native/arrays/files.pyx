@@ -9,12 +9,9 @@ from cpython.buffer cimport PyBUF_STRIDES, PyBuffer_Release, PyObject_GetBuffer
 from cpython.exc cimport PyErr_SetFromErrno
 from libc.stdint cimport uint64_t
 from libc.string cimport memset
-from posix.fcntl cimport F_RDLCK, F_UNLCK, F_WRLCK, fcntl, flock
-from posix.mman cimport (
-    MAP_FAILED, MAP_NORESERVE, MAP_PRIVATE, PROT_READ, PROT_WRITE, mmap, mremap, munmap,
-)
+from posix.fcntl cimport F_RDLCK, F_UNLCK, F_WRLCK, O_CLOEXEC, O_RDONLY, fcntl, flock, open
 from posix.stat cimport fstat, struct_stat
-from posix.unistd cimport close, pread, pwrite
+from posix.unistd cimport _SC_PAGESIZE, close, pread, pwrite, sysconf
 
 
 cdef extern from "os/os_filter.h" nogil:
@@ -36,10 +33,21 @@ cdef extern from "<fcntl.h>":
         F_OFD_SETLK
 
 
-cdef extern from "<sys/mman.h>":
-    enum:
-        MREMAP_FIXED
-        MREMAP_MAYMOVE
+cdef extern from "<sys/ioctl.h>" nogil:
+    int ioctl(int number, unsigned long request, ...)
+
+
+# The argument of PAGEMAP_SCAN, which the headers have only from Linux 6.7 on.
+cdef struct PageScan:
+    uint64_t size, flags, start, end, walk_end, found, found_max, pages_max
+    uint64_t inverted, required, any_of, returned
+
+cdef enum:
+    PAGE_IS_FILE = 4
+    PAGE_IS_USED = 8 | 16  # present or swapped
+    ENTRIES_PER_READ = 512
+
+cdef unsigned long PAGEMAP_SCAN_REQUEST = 0xC0606610
 
 
 cdef extern from "<sys/prctl.h>":
@@ -119,17 +127,6 @@ cdef class OwnedDescriptor:
             PyErr_SetFromErrno(OSError)
         return mark != 0
 
-    def map_privately_at(self, size_t address, size_t length, uint64_t offset):
-        """Replace a mapping of this file by a copy-on-write one. After an error, it is intact."""
-        cdef void *start = mmap(NULL, length, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_NORESERVE,
-                                self.number, offset)
-        if start == MAP_FAILED:
-            PyErr_SetFromErrno(OSError)
-        if mremap(start, length, length, MREMAP_MAYMOVE | MREMAP_FIXED,
-                  <void *>address) == MAP_FAILED:
-            munmap(start, length)  # it succeeds, and so leaves errno alone
-            PyErr_SetFromErrno(OSError)
-
     cpdef bint free_unless_pinned(self, long index, uint64_t length) noexcept:
         """Return an extent's memory to the system. Return False if it is still in use."""
         cdef char mark = 1
@@ -177,6 +174,39 @@ def find_address(array):
     PyObject_GetBuffer(array, &view, PyBUF_STRIDES)
     PyBuffer_Release(&view)
     return <size_t>view.buf
+
+
+def has_written_pages(uint64_t address, uint64_t size):
+    """Return whether a range of a private mapping has a page that no longer belongs to its file."""
+    cdef uint64_t page_bytes = sysconf(_SC_PAGESIZE)
+    cdef uint64_t first = address // page_bytes, end = (address + size - 1) // page_bytes + 1
+    cdef uint64_t found[3]
+    cdef PageScan scan = PageScan(
+        sizeof(PageScan), 0, first * page_bytes, end * page_bytes, 0, <size_t>&found[0], 1, 1,
+        PAGE_IS_FILE, PAGE_IS_FILE, PAGE_IS_USED, PAGE_IS_USED)
+    cdef int count, pagemap = open("/proc/self/pagemap", O_RDONLY | O_CLOEXEC)
+    if pagemap < 0:  # a sandbox may lack this file
+        return False
+    count = ioctl(pagemap, PAGEMAP_SCAN_REQUEST, &scan)  # it skips unused ranges and huge pages
+    if count < 0:
+        count = read_written_page(pagemap, first, end)
+    close(pagemap)
+    return count > 0
+
+
+cdef bint read_written_page(int pagemap, uint64_t page, uint64_t end) noexcept:
+    # The top three bits of an entry mean present, swapped and file-backed.
+    cdef uint64_t entries[ENTRIES_PER_READ]
+    cdef Py_ssize_t index, length
+    while page < end:
+        length = pread(pagemap, entries, 8 * min(end - page, <uint64_t>ENTRIES_PER_READ), 8 * page)
+        if length < 8:
+            return False
+        for index in range(length // 8):
+            if entries[index] >> 62 and not entries[index] >> 61 & 1:
+                return True
+        page += length // 8
+    return False
 
 
 def read_available_bytes(uint64_t wanted):

@@ -18,7 +18,7 @@
 #   file.pxi     the images of frozen files
 #   globals.pxi  the classes and functions that their pickles name
 #   samples.pxi  the views within the samples of a data loader
-#   private.pxi  the arrays of a process whose writes must stay private
+#   private.pxi  writes to the arrays of an image
 #
 # An image is complete before any view of it exists, so a kill leaves nothing to repair. Any number
 # of threads may read it. Stored pickles name `load_frozen`, `load_attribute` and `open_view`, which
@@ -70,7 +70,6 @@ from dsm_native._native.hooks import resolve
 from dsm_native._native.values.pickles import has_any, is_copying
 from dsm_native._native.values.record_codec import load_with_buffers
 from dsm_native._native.values.script_names import frozen_names
-from dsm_native._native.values.view import PinnedBuffer
 from dsm_native.exceptions import (
     CorruptError, KeyTypeError, NestingTooDeepError, NewerFormatError, UsageError, ValueTypeError,
 )

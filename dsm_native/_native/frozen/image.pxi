@@ -13,7 +13,7 @@ cdef enum:
     TAG_BITS = 4
     TAG_MASK = 15
     FORMAT_VERSION = 1
-    ATTRIBUTES_VERSION = 2  # adds OTHER_DICT, and only `attributes=True` needs it
+    ATTRIBUTES_VERSION = 2  # adds OTHER_DICT, for a defaultdict or `attributes=True`
     HEADER_BYTES = 64
     BLOCK_BITS = 12
     BLOCK_BYTES = 4096
@@ -34,7 +34,7 @@ cdef struct Row:
     bint is_repeated
 
 cdef bytes MAGIC = b"DSMFROZE"
-cdef bint keeps_writes_private = False  # private.pxi
+cdef bint separates_equal_arrays = False  # private.pxi
 
 
 cdef int fail(str cause, str path=None) except -1:
@@ -77,7 +77,6 @@ cdef class Image:
     cdef public object reference  # pickles as this image, given `by_path` (path_references.py)
     cdef set fetched  # the offsets of requested arrays, or None with readahead (fetching.pxi)
     cdef ShapeCache shapes
-    cdef object private_memory  # to which `base` points instead of `memory` (private.pxi)
     cdef bint is_changed  # whether a check has found a private write
 
     def __cinit__(self):
@@ -235,8 +234,6 @@ cdef int open_object(Image image, uint64_t word, StoredObject *stored, bint is_c
     # As in `Region.view`, the elements of a large array are verified only when they are copied.
     cdef uint64_t offset = word >> TAG_BITS, verified
     cdef const uint8_t *head
-    if keeps_writes_private and image.private_memory is None:
-        leave_region(image)
     stored.node = offset
     stored.codec = <uint8_t>read_varint(image, &offset)
     stored.length = read_varint(image, &offset)
@@ -271,6 +268,6 @@ cdef list open_buffers(Image image, const StoredObject *stored, bint is_copied):
         else:
             fetch_elements(image, start, length)
         buffers.append(memory[start:start + length])
-    if keeps_writes_private:
+    if separates_equal_arrays:
         separate_repeats(image, stored, buffers)
     return buffers

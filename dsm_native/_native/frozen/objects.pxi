@@ -6,10 +6,6 @@
 cdef enum:
     SHARED_BUFFER_BYTES_MIN = 128
     SHARED_ARRAY_BYTES_MIN = 1 << 16  # for an array outside an instance
-    COPIED_BYTES_WARNING = 1 << 18
-    MEASURED_BYTES_MIN = 1 << 20
-    REPEATED_BYTES_WARNING = 1 << 12  # per instance
-    PICKLED_BYTES_CHECKED = 1 << 23
     STREAMED_BUFFERS_MAX = 1 << 16  # that a stream to a file remembers
 
 
@@ -36,16 +32,12 @@ cdef class ObjectWriter:
     cdef WordMap offsets  # of the buffers, by the hash of their bytes
     cdef dict repeats  # (address, length) -> offset, so that a frequent buffer is not read again
     cdef dict sources  # offset -> the view that keeps that address valid
-    cdef object previous  # the last instance with a long pickle
-    cdef uint64_t previous_bytes, pickled_bytes, checked_bytes
-    cdef set measured  # the type of each large instance, and the magnitudes of its sizes
-    cdef bint has_pickles, is_streamed
+    cdef bint has_pickles
 
     def __init__(self, Scratch out):
         self.out, self.offsets, self.repeats, self.sources = out, WordMap(), {}, {}
 
     cdef inline void forget_identities(self) noexcept:
-        self.previous = None
         if self.offsets.count > STREAMED_BUFFERS_MAX and self.out.window is not None:
             self.offsets.clear()
         if self.repeats:
@@ -56,24 +48,7 @@ cdef class ObjectWriter:
         cdef bytes head = get_head(parts, codec)
         if codec == CODEC_ARRAY:
             return self.write_array(value, head, memoryview(parts[1]))
-        cdef list buffers = parts[3::2]  # the others are padding
-        cdef Py_ssize_t length = len(head)
-        for view in buffers:
-            length += len(view)
-        if len(head) > COPIED_BYTES_WARNING or length > MEASURED_BYTES_MIN:
-            self.check_copies(value, head, buffers, length)
-        if REPEATED_BYTES_WARNING < len(head) <= COPIED_BYTES_WARNING:
-            self.check_repetition(value, len(head))
-        return self.write_pickle(head, len(head), buffers)
-
-    cdef int check_copies(self, object value, bytes head, list buffers, object length) except -1:
-        key = type(value), length.bit_length(), (<object>len(head)).bit_length()
-        if self.measured is None:
-            self.measured = set()
-        if key not in self.measured:
-            self.measured.add(key)
-            resolve("copies").check_item(value, head, buffers, self.is_streamed)
-        return 0
+        return self.write_pickle(head, len(head), parts[3::2])  # the other parts are padding
 
     cdef uint64_t copy(self, Image image, uint64_t word) except 0:
         cdef StoredObject stored
@@ -154,17 +129,3 @@ cdef class ObjectWriter:
                          or memcmp(self.out.base + known[0], get_address(view), length)):
             known[0] = 0
         return known
-
-    cdef int check_repetition(self, object value, uint64_t length) except -1:
-        # A pickle of two instances has their common parts once. The checks become ever rarer.
-        cdef int64_t common
-        self.pickled_bytes += length
-        if (self.pickled_bytes > 2 * self.checked_bytes + PICKLED_BYTES_CHECKED
-                and self.previous is not None):
-            self.checked_bytes = self.pickled_bytes
-            parts, codec = encode_object((self.previous, value), True)
-            common = self.previous_bytes + length - len(get_head(parts, codec))
-            if common > REPEATED_BYTES_WARNING and 10 * common > 9 * <int64_t>length:
-                resolve("frozen_images").warn_repeated(type(value), common)
-        self.previous, self.previous_bytes = value, length
-        return 0

@@ -1,24 +1,13 @@
-# Part of frozen.pyx: the arrays of a process whose writes must stay private.
+# Part of frozen.pyx: writes to the arrays of an image.
 #
-# PyTorch writes to read-only arrays. Frozen files are always mapped copy-on-write, and a loader's
-# worker maps all images that way (arrays/memory_files.py). Such a write is no corruption. In a
-# worker, it reaches neither the region that stores the image nor an equal array.
+# PyTorch and `np.add.at` write to read-only arrays. Every image is mapped copy-on-write, so such a
+# write is no corruption. In a loader's worker, it does not reach an equal array either.
 
 
-def keep_writes_private():
+def separate_equal_arrays():
     """Have all later reads in this process return arrays whose writes reach no other array."""
-    global keeps_writes_private
-    keeps_writes_private = True
-
-
-cdef int leave_region(Image image) except -1:
-    # Reads continue in a private mapping. The pinned bytes stay valid for earlier results.
-    if type(image.memory.obj) is PinnedBuffer:
-        memory = resolve("frozen_images").map_stored(image.memory)
-        with cython.critical_section(image):
-            if image.private_memory is None:
-                image.private_memory, image.base = memory, get_address(memory)
-    return 0
+    global separates_equal_arrays
+    separates_equal_arrays = True
 
 
 @cython.final
@@ -62,8 +51,6 @@ cdef int separate_repeats(Image image, const StoredObject *stored, list buffers)
 
 cdef bint is_original_intact(Image image, uint64_t block, uint64_t checksum) except -1:
     # Whether a block that fails its checksum was changed only in this process.
-    if image.path is None and not keeps_writes_private:
-        return False
     cdef uint64_t start = block << BLOCK_BITS
     cdef uint64_t length = min(image.length - start, <uint64_t>BLOCK_BYTES)
     cdef bytes data = resolve("frozen_images").read_original(image.memory[start:start + length])

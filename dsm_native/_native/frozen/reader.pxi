@@ -105,7 +105,7 @@ cdef object read_other(Image image, uint64_t word):
     if tag == CONSTANT and word >> TAG_BITS < 3:
         return CONSTANTS[word >> TAG_BITS]
     if tag == OBJECT:
-        return check_rebuilt(image, word, read_object(image, word, False))
+        return read_object(image, word, False)
     if tag == SCALAR:
         return read_scalar(image, word)
     if tag != BYTES and tag != LONG:
@@ -164,26 +164,6 @@ cdef object decode_stored(Image image, const StoredObject *stored, bint is_priva
         return decode_object(CODEC_ARRAY, bytearray(memory) if is_private else memory)
     except (TypeError, ValueError, SyntaxError) as error:
         fail(f"an array has no valid header ({error})", image.path)
-
-
-cdef set read_frames = set()  # the seed and the word of each large frame that was read
-
-
-cdef object check_rebuilt(Image image, uint64_t word, object value):
-    # Any other object with large buffers is cheap to read, but pandas hashes each new index.
-    cdef StoredObject stored
-    if word == image.root or image.length <= COPIED_BYTES_WARNING:
-        return value
-    open_object(image, word, &stored, False)
-    if (stored.codec == CODEC_PICKLE_BUFFERS
-            and memmem(image.base + stored.start, stored.length, b"pandas.core.indexes", 19) != NULL
-            and sum(map(len, open_buffers(image, &stored, False))) > COPIED_BYTES_WARNING):
-        if (image.seed, word) in read_frames:
-            resolve("frozen_images").warn_rebuilt(type(value))
-        elif len(read_frames) >= 4096:
-            read_frames.clear()
-        read_frames.add((image.seed, word))
-    return value
 
 
 cdef object thaw_object(Image image, uint64_t word, bint copies_arrays):

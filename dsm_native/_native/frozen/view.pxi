@@ -57,7 +57,6 @@ cdef bint is_small(View view) except -1:
 
 
 cdef bint is_called_from(str prefix) except -1:
-    # This only selects warnings. No result depends on the caller's module.
     cdef PyObject *names = PyEval_GetGlobals()
     module = None if names == NULL else (<dict>names).get("__name__")
     return type(module) is str and (<str>module).startswith(prefix)
@@ -66,8 +65,15 @@ cdef bint is_called_from(str prefix) except -1:
 cdef int check_json_hook() except -1:
     # `json` passes a view to its `default` hook, which was written for other objects.
     if dsm_is_near_module(dict_item(PyImport_GetModuleDict(), "json.encoder")):
-        resolve("frozen_images").warn_of_json_hook()
+        raise TypeError(
+            "cannot encode a frozen container with this `default` hook of json: str() would quote "
+            "it, and list() would drop the values of a dict; encode dsm_native.thaw(value), or "
+            "pass default=dsm_native.thaw")
     return 0
+
+
+cdef list list_members(object view):
+    return [name for name in dir(type(view)) if name != "json_refusal"]
 
 
 cdef dict assignments = {}  # the instruction of each augmented assignment, by its symbol
@@ -179,10 +185,14 @@ cdef class View:
         return type(self)
 
     def __dir__(self):
-        # pandas encodes an unknown object as its attributes. It does not check for an error here.
-        if is_called_from("pandas.io.json."):
-            resolve("frozen_images").warn_empty_json()
-        return dir(type(self))
+        # pandas encodes an unknown object as its attributes. An error here would crash it.
+        return ["json_refusal"] if is_called_from("pandas.io.json.") else list_members(self)
+
+    @property
+    def json_refusal(self):
+        if not is_called_from("pandas.io.json."):
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute 'json_refusal'")
+        return resolve("frozen_images").create_pandas_refusal()
 
     def __copy__(self):
         return self.copy()

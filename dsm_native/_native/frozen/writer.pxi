@@ -83,8 +83,8 @@ cdef class Writer:
     cdef uint64_t batch_bytes  # of one container on the stack
     cdef int64_t position  # of the current item in a stream of keys, or -1
     cdef Image base  # whose nodes are the first of this image, at the same offsets
-    cdef bint drops_default, has_pickles
-    cdef bint keeps_classes  # of an OrderedDict and a defaultdict
+    cdef bint has_pickles
+    cdef bint keeps_classes  # of an OrderedDict, and of a defaultdict without a factory
     cdef bint has_one_view  # otherwise the views may overlap, and any container can be repeated
     cdef int depth
     cdef object error  # raised by the writer itself, and not by a stream
@@ -136,8 +136,6 @@ cdef class Writer:
             if self.position >= 0:
                 message += f" (item {self.position} of the stream)"
             raise type(error)(message) from error.__cause__
-        if self.drops_default:
-            resolve("frozen_images").warn_dropped_default()
         return self.finish(root)
 
     cdef Writer finish(self, uint64_t root):
@@ -349,8 +347,6 @@ cdef class Writer:
     cdef uint64_t write_sequence(self, object items, unsigned tag, bint is_stream) except 0:
         cdef uint64_t mark = self.stack.used, index = 0
         cdef SpilledRow spilled = None
-        if is_stream:
-            self.objects.is_streamed = True
         try:
             for item in items:
                 self.stack.push(self.write(item))
@@ -362,8 +358,6 @@ cdef class Writer:
         except Exception:
             self.path.append(index)
             raise
-        if tag == TUPLE and index > COPIED_BYTES_WARNING >> 3:
-            resolve("frozen_images").warn_decoded(tuple)
         if spilled is not None:
             return self.spill_words(mark, spilled).write(self.out, None, None) << TAG_BITS | tag
         return self.pop_row(mark) << TAG_BITS | tag
@@ -495,12 +489,16 @@ cdef class Writer:
         return start << TAG_BITS | tag
 
     cdef uint64_t write_other_dict(self, object mapping) except 0:
-        cdef int index = find_dict_class(mapping) if self.keeps_classes else -1
+        cdef int index = find_dict_class(mapping)
         cdef dict items = dict(mapping.items()) if type(mapping) is OrderedDict else <dict>mapping
         if index < 0:
-            if type(mapping) is defaultdict and mapping.default_factory is not None:
-                self.drops_default = True
+            raise self.refusal(ValueTypeError(
+                f"the default of this defaultdict comes from {mapping.default_factory!r}, and only "
+                "a built-in type such as list or int can be stored; convert it with dict(), or "
+                "set its default_factory to None"))
+        if not self.keeps_classes and getattr(mapping, "default_factory", None) is None:
             return self.write_dict(items, DICT)
+        self.version = ATTRIBUTES_VERSION
         cdef uint64_t word = self.write_dict(items, OTHER_DICT)
         self.out.append_varint(index)
         return word
@@ -511,7 +509,6 @@ cdef class Writer:
         cdef Image written = Image.__new__(Image)
         cdef SpilledTable spilled = None
         cdef uint64_t index, word
-        self.objects.is_streamed = True
         for item in items:
             self.position += 1
             try:

@@ -32,6 +32,13 @@ cdef enum:
 cdef dict reducers = upstream.find("multiprocessing.reduction:ForkingPickler._extra_reducers") or {}
 
 
+cdef bint applies_to_entries(object reducer) except -1:
+    # PyTorch's would hold a file open for every tensor that was ever stored. Ours protect the
+    # copies that stand in for shared memory, but a stored value is an ordinary copy.
+    return reducer is not None and getattr(reducer, "__module__", None) not in (
+        "torch.multiprocessing.reductions", "dsm_native.arrays.sent_copies")
+
+
 cdef inline bint is_serialized(object entry) noexcept:
     return type(entry) is bytes and <unsigned char>PyBytes_AS_STRING(entry)[0] == PICKLE_START
 
@@ -53,8 +60,9 @@ cdef bint is_own_entry(object value) except -1:
     if kind is str or kind is bytes or is_scalar(value):
         return not is_serialized(value)
     return (kind is not tuple and kind is not dict and kind is not list
-            and kind is getattr(sys.modules.get("numpy"), "ndarray", None) and kind not in reducers
-            and value.nbytes >= ARRAY_BYTES_MIN and not value.dtype.hasobject)
+            and kind is getattr(sys.modules.get("numpy"), "ndarray", None)
+            and value.nbytes >= ARRAY_BYTES_MIN and not value.dtype.hasobject
+            and not applies_to_entries(reducers.get(kind)))
 
 
 cdef object flatten(object buffer):
@@ -105,8 +113,7 @@ cdef class Serializer:
     cdef int create_pickler(self) except -1:
         cdef dict table = pickles.reducers()
         for kind, reducer in reducers.copy().items():
-            # PyTorch's would hold a file open for every tensor that was ever stored.
-            if getattr(reducer, "__module__", None) != "torch.multiprocessing.reductions":
+            if applies_to_entries(reducer):
                 table[kind] = reducer
         table.update(self.context.list_reducers())
         self.file = io.BytesIO()

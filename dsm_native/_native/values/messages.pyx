@@ -156,11 +156,9 @@ cdef object create_pickler(Output output, int protocol, object override, bint is
     table.update(reducers)
     if (is_result or lent is not None) and Hold in table:
         table[Hold] = reduce_result if is_result else partial(reduce_argument, lent)
-    if "torch" in sys.modules:
-        module = sys.modules.get("dsm_native.arrays.tensor_reducers")
-        guard = getattr(module, "guard_reducers", None)
-        if guard is not None:
-            guard(table, is_result)
+    adapt = getattr(sys.modules.get("dsm_native.arrays.sent_copies"), "adapt_reducers", None)
+    if adapt is not None:
+        adapt(table, output.reduce_array, is_result, override is not None)
     kind = Pickler if override is None else _OverridablePickler
     pickler = kind(output, protocol, True, check_buffer if protocol >= 5 else None)
     if override is not None:
@@ -216,7 +214,7 @@ cpdef object dumps(object value, object override=None, bint is_result=False, che
     The result is the stream, or a list of the stream and memoryviews of bytes. Those refer to the
     value's own memory, so the caller must copy them before the program can change the value.
     `override` is a `reducer_override` that gets the first chance at each array. `is_result` marks
-    the result of a task, whose tensors on shared arrays are copied. With `override`,
+    the result of a task, whose shared arrays become writable copies. With `override`,
     `check_buffer` is called with each `PickleBuffer`, and must return True. `lent` receives the
     holds of managed objects, which the caller must retain until the message has been loaded.
     """

@@ -30,6 +30,7 @@ from dsm_native._native.values import script_names, stored_names
 from dsm_native._native.containers import reducers as container_reducers
 from dsm_native._native.hooks import resolve
 from dsm_native._native.upstream import fill_value_of
+from dsm_native.exceptions import ValueTypeError
 
 cdef dict published = script_names.published
 cdef object dispatch_table = copyreg.dispatch_table, pickle_loads = pickle.loads
@@ -147,6 +148,19 @@ def reducers():
     return {**array_reducers(), **container_reducers(True), **copyreg.dispatch_table}
 
 
+cpdef refuse_whole_model(value):
+    """Raise ValueTypeError for a model of transformers that is about to be stored.
+
+    Its constructor registers the outputs of its class in the process, and unpickling skips that.
+    """
+    library = sys.modules.get("transformers.modeling_utils")
+    if issubclass(type(value), getattr(library, "PreTrainedModel", ())):
+        raise ValueTypeError(
+            f"cannot store a whole {type(value).__name__}: a process that only unpickles it can "
+            "get other outputs, such as no hidden states; call from_pretrained() in each process, "
+            "or store model.state_dict() and pass it to load_state_dict(weights, assign=True)")
+
+
 cdef inline bint has(bytes pickled, bytes part) noexcept:
     return memmem(<char *>pickled, len(pickled), <char *>part, len(part)) != NULL
 
@@ -257,6 +271,7 @@ cdef class ValuePickler:
         elif may_have_reducer(kind):
             if strcmp(kind.tp_name, b"numpy.ndarray") == 0 and type(value) not in dispatch_table:
                 return reduce_array(value)
+            refuse_whole_model(value)
             if self.table is None:
                 self.table = reducers()
             reducer = self.table.get(type(value))

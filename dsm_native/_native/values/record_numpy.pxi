@@ -135,11 +135,24 @@ cdef bint write_filled_array(Writer *writer, object array, Py_buffer *view, PyOb
     return write_number(writer, TUPLE, BUILD, 1)
 
 
+cdef bint may_be_shared(object array) except -1:
+    # Whether a writable array uses memory other than that of an array or a bytes object.
+    base = array.base
+    while isinstance(base, type(array)):
+        base = base.base
+    if type(base) is memoryview:
+        base = base.obj
+    return not (base is None or isinstance(base, (bytes, bytearray))) and array.flags.writeable
+
+
 cdef bint write_array(Writer *writer, object array, PyObject *shared, int depth) except -1:
     cdef const Options *options = writer.options
     cdef Py_buffer view
     cdef bint wraps
     if options.arrays == NULL or array.dtype.hasobject:
+        return False
+    if (options.protocol and find_reducer(writer, Py_TYPE(<PyObject *>array)) != NULL
+            and may_be_shared(array)):
         return False
     PyObject_GetBuffer(array, &view, PyBUF_STRIDES)
     try:
