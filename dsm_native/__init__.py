@@ -337,8 +337,6 @@ _EXPORTS = (
 _hooks.register("attach", lambda: _import("cluster.cluster").attach)
 _hooks.register("publish_main_names", lambda: _import("shipping.definitions").publish)
 _hooks.register("frozen_images", lambda: _import("_frozen.images"))
-_hooks.register("copies", lambda: _import("_frozen.copies"))
-_hooks.register("copy_warnings", lambda: _import("_frozen.copy_warnings"))
 _hooks.register("frozen_pickles", lambda: _import("_frozen.unpickling"))
 _hooks.register("sessions", lambda: _import("regions.sessions"))
 _hooks.register("saved caches", lambda: _import("cache.restoring"))

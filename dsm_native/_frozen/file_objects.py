@@ -15,8 +15,8 @@ from dsm_native._frozen.unpickling import load_pickle
 from dsm_native._native import upstream
 from dsm_native._native.frozen.frozen import View, locate_view
 from dsm_native._native.values.dtypes import dtype_of, text_of
-from dsm_native._native.values.pickles import reducers
-from dsm_native.arrays.shared_views import set_attributes
+from dsm_native._native.values.pickles import reducers, refuse_whole_model
+from dsm_native.arrays.subclasses import is_astropy_table, reduce_astropy_table, reduce_subclass
 from dsm_native.exceptions import NestingTooDeepError, ValueTypeError
 
 
@@ -58,6 +58,9 @@ class _Splitter(Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         """Set the elements of any subclass of arrays aside, as `freeze` does."""
+        refuse_whole_model(value)
+        if is_astropy_table(value):
+            return reduce_astropy_table(value)
         kind = type(value)
         if issubclass(kind, self._array) and self._is_private(value):
             return value.__reduce_ex__(4)  # the pickle itself holds the elements
@@ -65,8 +68,7 @@ class _Splitter(Pickler):
             return NotImplemented
         if value is getattr(sys.modules.get("numpy.ma"), "masked", None):
             return NotImplemented
-        numpy, state = sys.modules["numpy"], object.__getstate__(value)
-        return numpy.ndarray.view, (numpy.asarray(value), kind), state, None, None, set_attributes
+        return reduce_subclass(value)
 
 
 def split_object(
@@ -79,7 +81,7 @@ def split_object(
     splitter = _Splitter(file := io.BytesIO(), keeps_writable)
     try:
         splitter.dump(value)
-    except MemoryError:
+    except (MemoryError, ValueTypeError):
         raise
     except Exception as error:
         kind = NestingTooDeepError if isinstance(error, RecursionError) else ValueTypeError

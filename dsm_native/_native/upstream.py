@@ -330,19 +330,6 @@ def wrap_process_pickling(wrapper: Callable[..., None]) -> None:
     reduction.dump = partial(wrapper, reduction.dump)
 
 
-def call_before_pool_results(callback: Callable[[], None]) -> None:
-    """Have a worker of the standard pools call `callback()` before it sends each result."""
-    from multiprocessing.queues import SimpleQueue
-
-    original = SimpleQueue.put
-
-    def put(self: Any, obj: Any) -> None:
-        callback()
-        original(self, obj)
-
-    SimpleQueue.put = put  # type: ignore[method-assign]
-
-
 def create_forking_pickler(
     file: Any, protocol: int | None, reducer: Callable[[Any], Any], buffer_callback: Any = None
 ) -> Any:

@@ -540,8 +540,9 @@ class Payloads:
     ) -> memoryview:
         offset = spill_offset(key)
         if offset is None:
-            view = memoryview(self.region.view(key))
-            return view if _READ_ONLY_MARK in key else own(key, view)
+            if _READ_ONLY_MARK in key:
+                return memoryview(self.region.view(key))
+            return own(key, memoryview(self.region._view_in_place(key)))
         if file is None:
             raise CorruptError(f"cannot read task data {key!r}: its sender has no temporary file")
         copy = file.read(offset, partial(prepare_copy, self._handle))

@@ -306,7 +306,7 @@ class TaskPayloads(Payloads):
             return bool(entry.check == checksum(part))
         else:
             try:
-                stored = memoryview(self.region.view(entry.key))
+                stored = memoryview(self.region._view_in_place(entry.key))
             except DSMError:
                 return False
         for ends in (slice(_ENDS_BYTES), slice(-_ENDS_BYTES, None)):
