@@ -199,7 +199,7 @@ class PoolState(Namespaces):
                 f"the initializer failed in worker {os.getpid()} on host "
                 f"{os.uname().nodename!r}:\n{failure(error)[1]}"
             ) from None
-        open_items.settle(False, False)  # its items belong to the worker, and not to the first call
+        open_items.settle(False)  # its items belong to the worker, and not to the first call
         self._owned = {(at, name) for at, names in self.shared.items() for name in [*names]}
         self._owned_classes, self.is_set_up = set(self.own_classes), True
 

@@ -163,8 +163,9 @@ def test_node_that_cannot_restart_warns_of_an_edit_and_continues(name, tmp_path,
         return importlib.import_module("fixed_rates").RATE
 
     with dsm.Cluster(nodes=1, name=name, recovery="none") as cluster:
-        for rate in (7, 19):
-            (tmp_path / "fixed_rates.py").write_text(f"RATE = {rate}")
-            follow_code_changes(os.urandom(16))  # as a worker does for a new executor
-            assert cluster.submit(read).result() == 7
-    assert "continues with old code" in capfd.readouterr().err
+        (tmp_path / "fixed_rates.py").write_text("RATE = 7")
+        assert cluster.submit(read).result() == 7
+        (tmp_path / "fixed_rates.py").write_text("RATE = 19")
+        follow_code_changes(os.urandom(16))  # as a worker does for a new executor
+        with pytest.raises(dsm.CodeMismatchError, match="has changed"):
+            cluster.submit(read).result()
