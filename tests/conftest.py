@@ -133,6 +133,7 @@ def cluster(name: str) -> Iterator[dsm.Cluster]:
     """A cluster for one test, with three nodes, two replicas and few stripes."""
     with dsm.Cluster(nodes=3, replication_factor=2, name=name, stripes=64) as opened:
         yield opened
+        opened._close(waits=False)  # a failed test may have left an endless task
 
 
 @pytest.fixture
@@ -150,6 +151,7 @@ def shared() -> Iterator[dsm.Cluster]:
         yield opened
         report = opened.check()
         assert report.clean, report.messages
+        opened._close(waits=False)
     await_removal(fresh)
 
 

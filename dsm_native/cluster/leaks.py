@@ -42,7 +42,7 @@ class LeakCheck:
     def close_and_report(self, cluster: Cluster) -> list[str]:
         """Close the cluster and describe each leak. Kill the processes that are still attached."""
         attached = _find_attached(cluster)
-        cluster.close()
+        cluster._close(waits=False)  # a failed test may have left an endless task
         deadline = time.monotonic() + GRACE_S
         while True:
             processes = [one for one in attached | self._find_children() if _is_leak(one)]

@@ -271,7 +271,8 @@ def test_stopping_the_cluster_ends_all_tasks(name, tmp_path):
     wanted = [pool.submit(time.sleep, 60) for _ in range(5)]
     waiting = threading.Thread(target=lambda: futures.wait(wanted))
     waiting.start()
-    cluster.close()
+    with pytest.raises(ZeroDivisionError), cluster:
+        divmod(1, 0)
     waiting.join(10)
     assert not waiting.is_alive()
     for future in wanted:
