@@ -10,14 +10,11 @@ import os
 import pickle
 import re
 import sqlite3
-import weakref
-from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
-from typing import Any
+from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
+from typing import Any, TypeVar
 
-from dsm_native._base.sqlite_forks import gate
-from dsm_native._base.sqlite_scan import Scan, detach_scans
+from dsm_native._base.sqlite_files import Database, Loop, open_database
 from dsm_native._base.validation import check_lock_timeout
-from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
@@ -30,15 +27,20 @@ from dsm_native.exceptions import UsageError
 _PLAIN = (str, int, float, bytes, type(None))
 _KINDS = 32  # key kinds are smaller than this byte, and text is larger
 _INTEGERS = range(-(1 << 63), 1 << 63)  # the range of SQLite's integers
-_RETRY_S = 0.005
 _SORTED_ROW_BYTES_MAX = 512  # on average. Larger rows are faster through the index.
 _BATCH = 1000  # keys in one Redis command
 _SURROGATE = re.compile("[\ud800-\udfff]")  # lone surrogates, which SQLite's UTF-8 text cannot hold
 # Name, declared type and position in the primary key. With a type, SQLite would convert values.
 _COLUMNS = [("key", "", 1), ("value", "", 0), ("pickled", "INTEGER", 0)]
-_REPLACE = "REPLACE INTO {table} (key, value, pickled) VALUES (?, ?, ?)"
+_REPLACE = "REPLACE INTO {} (key, value, pickled) VALUES (?, ?, ?)"
+_DESCRIBE = (  # NOCASE compares as SQLite does the names of tables
+    "SELECT t.name, c.name, c.type, c.pk FROM sqlite_master t, pragma_table_info(t.name) c "
+    "WHERE t.name = ? COLLATE NOCASE AND t.type IN ('table', 'view')"
+)
+_DEFINITION = "SELECT sql FROM sqlite_master WHERE name = ? AND type = 'table'"
+_FILE_SIZE = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
 
-_tables: weakref.WeakValueDictionary[int, SQLite] = weakref.WeakValueDictionary()
+Result = TypeVar("Result")
 
 
 class _Items(ItemsView[Any, Any]):
@@ -75,22 +77,29 @@ class SQLite(_Store):
 
     The first use creates the table, with the columns key, value and pickled. Numbers, strings and
     bytes are stored as they are, and other values are pickled. Any number of threads and processes
-    may use the table, forked ones too. The database is switched to a write-ahead log, so that a
-    writer does not block readers.
+    may use the table, forked ones too. A fork waits for the running statements of other threads,
+    and closes the connections of all stores.
 
-    A loop sees the table as it was at its start, and runs in level memory. If the process writes to
-    the file or forks during a long loop, the remaining rows are copied to a temporary file. A fork
-    waits up to five seconds for the calls of other threads, and warns if one is still running. To
-    sort many small rows, SQLite may use the temporary directory.
+    A local database is switched to a write-ahead log, so that a writer does not block readers. The
+    log is emptied when it exceeds 16 MiB plus twice the value just stored. On a network file
+    system, the database is switched to a rollback journal. Several hosts may use it at a time only
+    if the mount has locks across hosts.
+
+    A loop sees the table as it was at its start, and runs in level memory. It copies its remaining
+    rows to a temporary file beside the database if the process writes to the file or forks, or if
+    other processes fill the log. On a network file system, it does so at its start. To sort many
+    small rows, SQLite may use the temporary directory.
 
     Args:
         path: The database file.
-        table: The name of the table.
+        table: The name of the table. It is case-sensitive, but SQLite cannot hold two tables whose
+            names differ only in the case of ASCII letters.
         timeout: Seconds to wait for other writers.
 
     Raises:
         UsageError: If an argument is invalid. Also at the first use, if the table exists with other
-            columns. The database is then unchanged.
+            columns or in another case. The tables are then unchanged.
+        ForkedError: At each use, if C code forked this process while a store ran a statement.
     """
 
     def __init__(self, path: AnyPath, table: str = "objects", *, timeout: Duration = 10.0) -> None:
@@ -102,176 +111,129 @@ class SQLite(_Store):
         self.path, self.table = os.path.abspath(parse_path("path", path)), as_text(table)
         self.timeout = check_lock_timeout(timeout, "timeout")
         self._name = '"' + table.replace('"', '""') + '"'
-        self._idle: list[sqlite3.Connection] = []
-        _tables[id(self)] = self
+        self._database: Database | None = None
 
-    def _run(self, statement: str, values: tuple[Any, ...] = ()) -> tuple[list[Any], int]:
-        """Return the rows that a statement finds, and the number that it changes."""
-        with self._connection() as connection:
-            cursor = connection.execute(statement.format(table=self._name), values)
-            return cursor.fetchall(), cursor.rowcount
-
-    def _write(self, statement: str, values: tuple[Any, ...] = ()) -> int:
-        detach_scans(self.path)
-        return self._run(statement, values)[1]
-
-    def _scan(self, columns: str) -> Scan:
-        with gate.get():
-            connection, query = self._take_connection(), f"SELECT {columns} FROM {self._name}"
-            cursor = None if columns == "key" else self._sort_small_rows(connection, query)
-            cursor = cursor or connection.execute(f"{query} ORDER BY key")
-            return Scan(self.path, cursor, self._release)
-
-    def _sort_small_rows(self, connection: sqlite3.Connection, query: str) -> sqlite3.Cursor | None:
-        """Sorting small rows is several times as fast as fetching each one through the index."""
-        # This fails for a table of an earlier release, which is in order, or if the disk is full.
-        with contextlib.suppress(sqlite3.OperationalError):
-            connection.execute(f"SELECT rowid FROM {self._name} LIMIT 0")
-            ((pages,),) = connection.execute("PRAGMA page_count")
-            ((page_bytes,),) = connection.execute("PRAGMA page_size")
-            ((rows,),) = connection.execute(f"SELECT count(*) FROM {self._name}")
-            if pages * page_bytes <= rows * _SORTED_ROW_BYTES_MAX:
-                return connection.execute(f"{query} ORDER BY +key")  # the sign hides the index
-        return None
-
-    def _take_connection(self) -> sqlite3.Connection:
-        try:
-            return self._idle.pop()
-        except IndexError:
-            return self._connect()
-
-    def _release(self, connection: sqlite3.Connection) -> None:
-        self._idle.append(connection)
-
-    @contextlib.contextmanager
-    def _connection(self) -> Iterator[sqlite3.Connection]:
-        with gate.get():
-            with self._take_connection() as connection:  # commits or rolls back
-                yield connection
-            self._release(connection)
-
-    @contextlib.contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
-        detach_scans(self.path)
-        with self._connection() as connection:
-            connection.execute("BEGIN IMMEDIATE")
-            yield connection
-
-    def _connect(self) -> sqlite3.Connection:
-        connection = sqlite3.connect(
-            self.path, timeout=self.timeout, isolation_level=None, check_same_thread=False
-        )
-        try:
-            self._check_columns(connection)
-            self._enable_log(connection)
+    def _open_table(self) -> Database:
+        database = open_database(self.path)
+        exists = self._check_table(database)
+        database.adopt_file(self.timeout)
+        if not exists:
             # WITHOUT ROWID would put the values into the index, where each lookup reads several.
-            connection.execute(
-                f"CREATE TABLE IF NOT EXISTS {self._name} "
-                "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL)"
-            )
-        except BaseException:
-            connection.close()
-            raise
-        return connection
+            columns = "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL)"
+            database.change(f"CREATE TABLE IF NOT EXISTS {self._name} {columns}", (), self.timeout)
+            self._check_table(database)  # another process may have created it first
+        self._database = database
+        return database
 
-    def _check_columns(self, connection: sqlite3.Connection) -> None:
-        rows = connection.execute(f"PRAGMA table_info({self._name})").fetchall()
-        columns = [(name.lower(), kind.upper(), place) for _, name, kind, _, _, place in rows]
-        if columns and columns != _COLUMNS:
+    def _check_table(self, database: Database) -> bool:
+        """Return whether the table exists. Raise UsageError if its name belongs to another one."""
+        if not (rows := database.query(_DESCRIBE, (self.table,), self.timeout)):
+            return False
+        columns = [(name.lower(), kind.upper(), place) for _, name, kind, place in rows]
+        if columns != _COLUMNS:
             found = ", ".join(f"{name} {kind}".strip() for name, kind, _ in columns)
             raise UsageError(
                 f"cannot use table {self.table!r} of {self.path} as a store: it has the columns "
                 f"({found}), not (key PRIMARY KEY, value, pickled INTEGER). Nothing was changed; "
                 f"choose another table name, or give the cache load= and save= functions"
             )
+        if (existing := rows[0][0]) != self.table:
+            raise UsageError(
+                f"cannot use table {self.table!r} of {self.path} as a store: the file has the "
+                f"table {existing!r}, and SQLite ignores the case of names. Nothing was changed; "
+                f"pass {existing!r} to use its rows, or choose another name"
+            )
+        return True
 
-    def _enable_log(self, connection: sqlite3.Connection) -> None:
-        end = time.monotonic() + self.timeout
-        while True:
+    def _run(self, method: Callable[..., Result], statement: str, argument: Any = ()) -> Result:
+        """Call a method of the database. The first call creates the table."""
+        if self._database is not None:
             try:
-                connection.execute("PRAGMA journal_mode=WAL")
-                break
-            except sqlite3.OperationalError as error:  # SQLite does not wait for this lock
-                if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > end:
+                return method(self._database, statement, argument, self.timeout)
+            except sqlite3.OperationalError as error:
+                if not str(error).startswith("no such table"):  # the file may have been deleted
                     raise
-                time.sleep(_RETRY_S)
+        return method(self._open_table(), statement, argument, self.timeout)
+
+    def _scan(self, *columns: str) -> Loop:
+        query = f"SELECT {', '.join(columns)} FROM {self._name} ORDER BY"
+        # Sorting small rows is several times as fast as fetching each one through the index.
+        if len(columns) > 1 and self._has_small_rows():
+            with contextlib.suppress(sqlite3.OperationalError):  # the disk may be full
+                return self._run(Database.scan, f"{query} +key", len(columns))  # + hides the index
+        return self._run(Database.scan, f"{query} key", len(columns))
+
+    def _has_small_rows(self) -> bool:
+        ((definition,),) = self._run(Database.query, _DEFINITION, (self.table,)) or [("",)]
+        if definition.endswith("WITHOUT ROWID"):  # the table of an earlier release is in order
+            return False
+        ((size,),) = self._run(Database.query, _FILE_SIZE)
+        return bool(size <= len(self) * _SORTED_ROW_BYTES_MAX)
 
     def __getitem__(self, key: Any) -> Any:
-        rows, _ = self._run("SELECT value, pickled FROM {table} WHERE key = ?", (_key(key),))
-        if not rows:
-            raise KeyError(key)
-        ((value, pickled),) = rows
-        return stored_names.loads(value) if pickled else value
+        query = f"SELECT value, pickled FROM {self._name} WHERE key = ?"
+        for value, pickled in self._run(Database.query, query, (_key(key),)):
+            return stored_names.loads(value) if pickled else value
+        raise KeyError(key)
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        self._write(_REPLACE, (_key(key), *_value(value)))
+        self._run(Database.change, _REPLACE.format(self._name), _encode_row(key, value))
 
     def __delitem__(self, key: Any) -> None:
-        if not self._write("DELETE FROM {table} WHERE key = ?", (_key(key),)):
+        if not self._run(Database.change, f"DELETE FROM {self._name} WHERE key = ?", (_key(key),)):
             raise KeyError(key)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Store all items in one transaction."""
+        """Store all items in one transaction.
+
+        The rows of another SQLite store are copied in level memory. Any other source is read before
+        the transaction starts. Unless it is a dict, many items wait in a temporary file beside the
+        database.
+        """
+        replace = _REPLACE.format(self._name)
+        if type(other) is SQLite and not more:  # a subclass may change the items
+            self._run(Database.copy_rows, replace, lambda: other._scan("key", "value", "pickled"))
+            return
         pairs = itertools.chain(iterate_pairs(other), more.items())
-        rows = [(_key(key), *_value(value)) for key, value in pairs]
-        with self._transaction() as connection:
-            connection.executemany(_REPLACE.format(table=self._name), rows)
+        rows = (_encode_row(key, value) for key, value in pairs)
+        database = self._database or self._open_table()
+        spool = database.collect(rows, len(_COLUMNS), spills=not issubclass(type(other), dict))
+        self._run(Database.change_many, replace, spool)
 
     def clear(self) -> None:
         """Delete all rows in one transaction."""
-        self._write("DELETE FROM {table}")
+        self._run(Database.change, f"DELETE FROM {self._name}")
 
     def popitem(self) -> tuple[Any, Any]:
         """Remove and return any (key, value) pair. Raises KeyError if the table is empty."""
-        with self._transaction() as connection:
-            query = f"SELECT key, value, pickled FROM {self._name} ORDER BY key LIMIT 1"
-            for key, value, pickled in connection.execute(query).fetchall():
-                connection.execute(f"DELETE FROM {self._name} WHERE key = ?", (key,))
-                return _decode_key(key), stored_names.loads(value) if pickled else value
+        query = f"SELECT key, value, pickled FROM {self._name} ORDER BY key LIMIT 1"
+        delete = f"DELETE FROM {self._name} WHERE key = ? AND value IS ? AND pickled = ?"
+        while rows := self._run(Database.query, query):
+            ((key, value, pickled),) = rows
+            pair = _decode_key(key), stored_names.loads(value) if pickled else value
+            if self._run(Database.change, delete, rows[0]):  # or another caller has changed it
+                return pair
         raise KeyError(f"table {self.table!r} is empty")
 
     def _pairs(self) -> Iterator[tuple[Any, Any]]:
-        for key, value, pickled in self._scan("key, value, pickled"):
+        for key, value, pickled in self._scan("key", "value", "pickled"):
             yield _decode_key(key), stored_names.loads(value) if pickled else value
 
     def __contains__(self, key: object) -> bool:
-        return bool(self._run("SELECT 1 FROM {table} WHERE key = ?", (_key(key),))[0])
+        query = f"SELECT 1 FROM {self._name} WHERE key = ?"
+        return bool(self._run(Database.query, query, (_key(key),)))
 
     def __iter__(self) -> Iterator[Any]:
         return (_decode_key(key) for (key,) in self._scan("key"))
 
     def __bool__(self) -> bool:
-        return bool(self._run("SELECT 1 FROM {table} LIMIT 1")[0])
+        return bool(self._run(Database.query, f"SELECT 1 FROM {self._name} LIMIT 1"))
 
     def __len__(self) -> int:
-        return int(self._run("SELECT count(*) FROM {table}")[0][0][0])
+        return int(self._run(Database.query, f"SELECT count(*) FROM {self._name}")[0][0])
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _open, (self.path, self.table, self.timeout)
-
-
-def _disconnect() -> None:
-    """Close the idle connections around a fork.
-
-    With an inherited connection, SQLite mistakes the parent's file locks for the child's. At its
-    exit, the parent would then remove the log that the child writes to.
-    """
-    detach_scans()  # their connections become idle
-    for reference in _tables.valuerefs():
-        table = reference()
-        with contextlib.suppress(IndexError):
-            while table is not None:
-                table._idle.pop().close()
-
-
-def _prepare_fork() -> None:
-    gate.get().close()
-    _disconnect()
-
-
-os.register_at_fork(
-    before=_prepare_fork, after_in_parent=lambda: gate.get().open(), after_in_child=_disconnect
-)
 
 
 def _open(path: str, table: str, timeout: float) -> SQLite:
@@ -412,11 +374,11 @@ def _key(key: Any) -> Any:
     return b"\0" + repr(plain).encode()
 
 
-def _value(value: Any) -> tuple[Any, bool]:
+def _encode_row(key: Any, value: Any) -> tuple[Any, Any, int]:
     # SQLite would store NaN as NULL.
     plain = type(value) in _PLAIN and (type(value) is not int or value in _INTEGERS)
     plain = plain and value == value and not (type(value) is str and _SURROGATE.search(value))
-    return (value, False) if plain else (_pickle(value), True)
+    return (_key(key), value, 0) if plain else (_key(key), _pickle(value), 1)
 
 
 def _pickle(value: Any) -> bytes:

@@ -19,6 +19,7 @@ _BINDINGS = {
     "primitives.": "atomics channel fifo listener lock pipe queue rendezvous sync sync_limit turns",
     "regions.": "key_lock mirror reader region series transaction",
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",
+    "sqlite.": "connections",
     "tasks.": "call_meter call_queue completion item_pickles lending mailbox object_graph "
     "part_tables payload sigterm spool stack_report task_lock watch worker_channel "
     "worker_endpoint",

@@ -13,7 +13,8 @@ It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwi
 The measure of a copy recognizes numpy's `_frombuffer` in a pickle, and otherwise tracks buffers.
 CPython's private C functions have no fallback, so a build fails without them. They are declared in
 free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi. The exception is
-`_PyParkingLot_AfterFork`, which forks.pyx calls only if it exists.
+`_PyParkingLot_AfterFork`, which forks.pyx calls only if it exists. The import lock of `_imp` has
+no fallback either: sqlite/connections.pyx holds it to delay a fork.
 
 Other modules may use the underscored names that Python documents or exports, such as `_thread`,
 `sys._getframe` and `asyncio._get_running_loop`, and may import the modules in `C_MODULES`.

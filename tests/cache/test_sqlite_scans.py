@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import random
 import resource
 import sqlite3
-import threading
 import tracemalloc
-from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import psutil
 import pytest
 from children import Child
-from processes import eventually
 
 import dsm_native as dsm
-from dsm_native._base import sqlite_forks, sqlite_scan
+from dsm_native._native.sqlite import connections
 
 FORMER = "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
 
@@ -35,7 +31,7 @@ def has_reader(store):
 
 @pytest.fixture(params=["new", "former"])
 def store(request, tmp_path, monkeypatch):
-    monkeypatch.setattr(sqlite_scan, "BATCH_BYTES", 1000)
+    monkeypatch.setattr(connections, "BATCH_BYTES", 1000)
     if request.param == "former":
         query(tmp_path / "db", f"CREATE TABLE objects {FORMER}")
     return dsm.stores.SQLite(tmp_path / "db")
@@ -88,32 +84,6 @@ def test_unfinished_loop_retains_its_rows_but_no_transaction(store, monkeypatch,
     assert (has_reader(store), list(values)) == (False, rest)
 
 
-def test_child_does_not_wait_for_a_scan_that_began_during_the_fork(store, monkeypatch):
-    store.update((key, key) for key in range(200))
-    scan = store._scan("key")
-    monkeypatch.setattr(scan, "detach", mock.Mock())  # the parent's call comes too early for it
-
-    def write(send):
-        scan.detach.reset_mock()
-        store["new"] = 1
-        send(scan.detach.call_count)
-
-    with Child(write) as child:
-        assert child.receive() == 0
-
-
-def test_write_that_interrupts_a_read_loses_no_row(store, monkeypatch):
-    store.update((key, key) for key in range(200))
-
-    def measure(value):  # like a signal handler
-        if value == 5:
-            store.clear()
-        return 0
-
-    monkeypatch.setattr(sqlite_scan, "length_hint", measure)
-    assert (list(store), len(store)) == (list(range(200)), 0)
-
-
 def test_loop_over_small_rows_in_random_order_reads_the_file_few_times(tmp_path):
     keys = random.Random(1).sample(range(40_000), 40_000)
     (store := dsm.stores.SQLite(tmp_path / "db")).update((key, f"{key:200}") for key in keys)
@@ -135,66 +105,47 @@ def test_loop_over_small_rows_needs_no_space_for_sorting(tmp_path):
         assert child.receive() is True
 
 
-def test_fork_that_cannot_wait_for_a_call_warns(tmp_path, monkeypatch, caplog):
-    def load_until_the_fork_is_over(_data):
-        is_calling.set()
-        assert is_over.wait(60)
-
-    is_calling, is_over = threading.Event(), threading.Event()
-    (store := dsm.stores.SQLite(tmp_path / "db"))["parent"] = []
-    monkeypatch.setattr(sqlite_forks, "WAIT_S_MAX", 0.01)
-    monkeypatch.setattr("dsm_native._base.log._reported", {})
-    monkeypatch.setattr("dsm_native.stores.pickle", mock.Mock(loads=load_until_the_fork_is_over))
-    with Child(lambda send: send(1)) as child:
-        assert (child.receive(), caplog.messages) == (1, [])
-    with ThreadPoolExecutor(1) as thread:
-        popped = thread.submit(store.popitem)
-        assert is_calling.wait(60)
-        with Child(lambda send: send(1)) as child:
-            is_over.set()
-            assert (child.receive(), popped.result()) == (1, ("parent", None))
-    (message,) = caplog.messages
-    assert "the child may hang" in message
+@pytest.mark.parametrize("source", ["other file", "same file", "items"])
+def test_update_from_a_store_runs_in_level_memory(store, tmp_path, source):
+    store.update(dict.fromkeys(range(100), bytes(100_000)))
+    copy = dsm.stores.SQLite(store.path if source == "same file" else tmp_path / "copy", "copy")
+    tracemalloc.start()
+    try:
+        copy.update(store.items() if source == "items" else store)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert (copy == store, len(copy), peak < 3_000_000) == (True, 100, True)
 
 
-def test_fork_waits_for_the_call_of_another_thread(store, monkeypatch):
-    def load_during_the_fork(_data):
-        is_calling.set()
-        eventually(lambda: sqlite_forks.gate.get()._forks, "a fork waits")
-        return "loaded"
+def test_update_holds_no_lock_for_its_source_and_stores_nothing_if_that_fails(store):
+    def generate():
+        yield from enumerate(range(200))
+        store["during"] = len(store)
+        raise OSError("the source has failed")
 
-    def write(send):
-        store["child"] = 1
-        send(list(store))
-
-    store["parent"], is_calling = [], threading.Event()
-    monkeypatch.setattr(sqlite_forks, "WAIT_S_MAX", 60)
-    monkeypatch.setattr("dsm_native.stores.pickle", mock.Mock(loads=load_during_the_fork))
-    with ThreadPoolExecutor(1) as thread:
-        popped = thread.submit(store.popitem)
-        assert is_calling.wait(60)
-        with Child(write) as child:
-            assert (child.receive(), popped.result()) == (["child"], ("parent", "loaded"))
+    with pytest.raises(OSError, match="the source"):
+        store.update(generate())
+    assert dict(store) == {"during": 0}
 
 
-def test_children_can_write_while_threads_of_the_parent_do(tmp_path, monkeypatch):
-    def read_and_write():
-        while not is_over.is_set():
-            store["parent"] = len(list(store.items()))
+def test_loop_yields_the_rows_before_an_error_and_then_raises_it(store):
+    store.update((key, key) for key in range(200))
+    with contextlib.closing(sqlite3.connect(store.path)) as connection, connection:
+        connection.execute("UPDATE objects SET value = CAST(x'ff' AS TEXT) WHERE key = 150")
+    values, found = iter(store.values()), []
+    store["write"] = next(values)
+    with pytest.raises(sqlite3.OperationalError, match="decode"):
+        found.extend(values)
+    assert (found, has_reader(store)) == (list(range(1, 150)), False)
+    with pytest.raises(sqlite3.OperationalError, match="decode"):
+        (copy := dsm.stores.SQLite(store.path + "2")).update(store)
+    assert not copy
 
-    def write(send):
-        store[os.getpid()] = 1
-        send(os.getpid())
 
-    store, is_over, pids = dsm.stores.SQLite(tmp_path / "db", timeout=60), threading.Event(), []
-    monkeypatch.setattr(sqlite_forks, "WAIT_S_MAX", 60)
-    with ThreadPoolExecutor(1) as thread:
-        busy = thread.submit(read_and_write)
-        try:
-            for _ in range(20):
-                with Child(write) as child:
-                    pids.append(child.receive())
-        finally:
-            is_over.set()
-    busy.result()
-    assert set(store) - {"parent"} == set(pids)
+def test_copy_to_a_dropped_table_loses_no_row(store, tmp_path):
+    store.update((key, [key]) for key in range(200))
+    (copy := dsm.stores.SQLite(tmp_path / "copy"))["old"] = 1
+    query(copy.path, "DROP TABLE objects")
+    copy.update(store)
+    assert dict(copy) == {key: [key] for key in range(200)}

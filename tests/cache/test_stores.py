@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
@@ -39,12 +41,58 @@ def test_strings_with_surrogates_are_stored(tmp_path):
     assert dict(store.items()) == {key: store[key] for key in store} == items
 
 
-def test_bulk_operations_are_linear(tmp_path):
+def test_table_in_another_case_is_refused_and_the_first_stays_reachable(tmp_path):
+    SQLite(tmp_path / "app.db", "T")["key"] = 1
+    with pytest.raises(dsm.UsageError, match="pass 'T' to use its rows"):
+        SQLite(tmp_path / "app.db", "t").clear()
+    for table in "Ä", "ä":  # SQLite distinguishes these
+        SQLite(tmp_path / "app.db", table)[table] = 1
+    assert [list(SQLite(tmp_path / "app.db", table)) for table in "TÄä"] == [["key"], ["Ä"], ["ä"]]
+
+
+def test_loser_of_a_race_for_a_name_in_two_cases_is_refused(tmp_path, monkeypatch):
+    def create_other(_database, _timeout):
+        monkeypatch.undo()
+        SQLite(tmp_path / "app.db", "T")["key"] = 1
+
+    monkeypatch.setattr("dsm_native.stores.Database.adopt_file", create_other)
+    with pytest.raises(dsm.UsageError, match="ignores the case"):
+        len(SQLite(tmp_path / "app.db", "t"))
+
+
+def test_popitem_returns_each_pair_to_one_caller(tmp_path):
+    def drain(_thread):
+        pairs = []
+        with contextlib.suppress(KeyError):
+            while True:
+                pairs.append(store.popitem())
+        return pairs
+
+    items = dict(enumerate([None, 0.5, "a\0b", b"", [1], float("inf")] * 10))
+    (store := SQLite(tmp_path / "app.db", timeout=60)).update(items)
+    with ThreadPoolExecutor(3) as threads:
+        popped = [pair for pairs in threads.map(drain, range(3)) for pair in pairs]
+    assert (dict(popped), len(popped)) == (items, len(items))
+
+
+def test_popitem_retains_a_row_that_it_cannot_unpickle(tmp_path, monkeypatch):
+    (store := SQLite(tmp_path / "app.db"))["key"] = [1]
+    monkeypatch.setattr("dsm_native.stores.stored_names.loads", mock.Mock(side_effect=ImportError))
+    with pytest.raises(ImportError):
+        store.popitem()
+    assert "key" in store
+
+
+def test_bulk_operations_are_linear(tmp_path, monkeypatch):
+    def connect(path, **options):
+        connection = sqlite3.Connection(path, **options)
+        connection.set_progress_handler(lambda: counted.append(1), 1)
+        return connection
+
     def steps(count, operation):
-        store, counted = SQLite(tmp_path / "app.db"), []
         store.clear()
         store.update({number: [number] for number in range(count)})
-        store._idle[0].set_progress_handler(lambda: counted.append(1), 1)
+        counted.clear()
         operation(store)
         return len(counted)
 
@@ -53,5 +101,7 @@ def test_bulk_operations_are_linear(tmp_path):
             key, value = store.popitem()
             assert value == [key]
 
+    monkeypatch.setattr(sqlite3, "connect", connect)
+    store, counted = SQLite(tmp_path / "app.db"), []
     for operation in (SQLite.clear, drain, lambda store: [*store.values()]):
-        assert steps(200, operation) <= 5 * steps(50, operation)
+        assert 0 < steps(200, operation) <= 5 * steps(50, operation)
