@@ -22,7 +22,7 @@ import stat
 import sys
 from typing import Any
 
-from dsm_native._base import ending
+from dsm_native._base import ending, openmp_binding
 from dsm_native._base.threads import Thread, importing
 from dsm_native._native import open_items
 from dsm_native._native.cluster.handle import Handle
@@ -85,6 +85,7 @@ def _serve_as_deputy(name: str, node: int, descriptor: int) -> None:
 
 def main() -> None:
     """Run the node with the arguments of the command line."""
+    openmp_binding.unbind_node()
     gc.freeze()  # exempt the imported modules from all garbage collections
     name, number, end = sys.argv[1:]
     if end.startswith("deputy:"):

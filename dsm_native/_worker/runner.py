@@ -29,6 +29,7 @@ from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output, releases, stacks
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.nodes.surroundings import Place, Surroundings, enter_place, read_place
+from dsm_native.nodes.worker_defaults import WorkerState
 from dsm_native.shipping.namespaces import Namespaces
 from dsm_native.tasks import garbage, reuse
 from dsm_native.tasks.initializers import repeat_initializer
@@ -70,6 +71,8 @@ class TaskRunner:
         self.endpoint = WorkerEndpoint(handle, node, self, relay)
         self.subtasks = Subtasks(self.endpoint)
         self._served: Surroundings | None = None
+        deputy_id = os.getpid() if relay else 0  # a deputy has the number of its node
+        self._defaults = WorkerState(handle.incarnation(), deputy_id, node)
         self._places = InitializedPlaces(self.endpoint.set_up)
         self._stack_report, self._is_reporting = stacks.create_report(), False
         # Answers that did not fit into a mailbox.
@@ -154,6 +157,7 @@ class TaskRunner:
         if not self._is_reporting and self._stack_report is not None:
             self._stack_report.watch()  # it wraps the signal handlers that `take_over` has set
             self._is_reporting = True
+        self._defaults.adopt_on_node(surroundings.defaults)
         self._served = surroundings
         is_changed = is_alone and enter_place(self._find_place(surroundings, key, depth))
         while self.due_initializers:  # an interrupted one stays due
@@ -162,9 +166,8 @@ class TaskRunner:
             self._repeated.append(shared := Namespaces())
             decode = self._payloads_of((owner, 0, 0, 0)).decode
             with self._places.recording(-len(self._repeated), surroundings):
-                repeat_initializer(
-                    functools.partial(shared.initialize, decode, codec, payload), seconds
-                )
+                run = functools.partial(self._run_initializer, 0, shared, decode, codec, payload)
+                repeat_initializer(run, seconds)
             open_items.settle(False)
             self.due_initializers.popleft()
         return is_changed
@@ -250,7 +253,8 @@ class TaskRunner:
         if setup and self.endpoint.set_up[setup]:
             return self.endpoint.set_up[setup]
         shared = self._namespaces(key) or Namespaces()
-        self.endpoint.functions[key] = shared.load_function(payloads.decode, codec, payload)
+        load = functools.partial(shared.load_function, payloads.decode, codec, payload)
+        self.endpoint.functions[key] = self._defaults.load(load, self.endpoint.set_up)
         return ""
 
     def _namespaces(self, key: int) -> Any:
@@ -265,7 +269,7 @@ class TaskRunner:
             shared: Any = Namespaces()
             assert self._served is not None
             with self._places.recording(setup, self._served):
-                shared.initialize(payloads.decode, codec, payload)
+                self._run_initializer(setup, shared, payloads.decode, codec, payload)
             # An initializer that uses nothing of the script does not affect how functions are
             # loaded.
             self.endpoint.functions[setup] = shared if shared.shared or shared.classes else None
@@ -277,6 +281,10 @@ class TaskRunner:
         if self.subtasks.timed_count == timed_count:  # or each deputy would need another one
             self.record_initializer(setup, time.monotonic() - started)
         return ""
+
+    def _run_initializer(self, key: int, shared: Namespaces, decode: Any, *encoded: Any) -> None:
+        with self._defaults.initializing(key):
+            shared.initialize(functools.partial(self._defaults.mark_after, decode), *encoded)
 
     def _payloads_of(self, origin: Origin) -> Payloads:
         """Return the codec for a task's sender, which knows that sender's temporary file."""

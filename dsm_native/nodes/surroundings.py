@@ -21,6 +21,7 @@ from dsm_native.nodes.lifetimes import RECOVER_FROM
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
 from dsm_native.nodes.reloads import find_autoreloading_shell
 from dsm_native.nodes.thread_limits import NUMBA, THREADS
+from dsm_native.nodes.worker_defaults import Defaults, Description
 from dsm_native.shipping import import_guard, script
 
 # A node retains its own values of these.
@@ -43,6 +44,7 @@ class Surroundings(NamedTuple):
     environment: NodeEnvironment
     place: Place
     spill: tuple[int, int, int, str] | None  # the address of the sender's SpillFile
+    defaults: Description
 
 
 def read_place() -> Place:
@@ -104,6 +106,7 @@ class Watch:
     Attributes:
         encoded: The surroundings of the next task.
         newest: The highest number of a function so far.
+        defaults: The seeds and the logging. The scheduler closes it.
     """
 
     def __init__(
@@ -115,6 +118,7 @@ class Watch:
         self._current: Surroundings | None = None
         self.encoded: tuple[bytes, int, Any] | None = None
         self.newest = 0
+        self.defaults = Defaults()
         self._state = SubmitterState()
         self._seen: tuple[int, int, object] | None = None
         self._shell: Any = None
@@ -125,6 +129,7 @@ class Watch:
         return (
             function > self.newest
             or not self._state.is_current()
+            or self.defaults.is_outdated()
             or self._seen != (script.renewed, attached.opened, preparation.submitter)
             or (self._shell is not None and self._shell.execution_count != self._cell)
         )
@@ -132,7 +137,8 @@ class Watch:
     def update(self, function: int) -> bool:
         """Read the surroundings again before this function is used. Return whether they differ."""
         state, renewed, opened = SubmitterState(), script.renewed, attached.opened
-        current = Surroundings(current_environment(), read_place(), self._spill)
+        defaults = self.defaults.describe_for_nodes()
+        current = Surroundings(current_environment(), read_place(), self._spill, defaults)
         if is_changed := current != self._current:
             self.encoded, self._current = self._encode(current), current
         self._shell = find_autoreloading_shell()

@@ -172,7 +172,10 @@ class WorkerState:
 
     @contextlib.contextmanager
     def initializing(self, key: int = 0) -> Iterator[None]:
-        """Reseed after a block that calls `mark` and then runs the initializer with this key."""
+        """Reseed after a block that calls `mark` and then runs an initializer.
+
+        A generator that it seeds is spared while `load` gets this key, or always if the key is 0.
+        """
         yield
         self._claims |= dict.fromkeys(self._marks.pop(threading.get_ident()).list_seeded(), key)
         self.finish_setup()
@@ -191,7 +194,7 @@ class WorkerState:
         """Return a function that `run` unpickles. The modules that it imports may set a seed."""
         count, claims = len(sys.modules), self._claims
         function = run()
-        self._claims = {name: key for name, key in claims.items() if key in initializers}
+        self._claims = {name: key for name, key in claims.items() if not key or key in initializers}
         if count != len(sys.modules) or claims != self._claims or not self._reseedings:
             self.finish_setup()
         return function

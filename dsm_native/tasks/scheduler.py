@@ -207,6 +207,7 @@ class Scheduler:
         """Stop, and fail all unfinished tasks with ClosedError."""
         self.stop()
         self._fail(self._take_unfinished(), ClosedError(f"{self._closed} before the task was done"))
+        self.watch.defaults.close()
         self.functions.release_large()
         with contextlib.suppress(DSMError):  # the cluster may have stopped
             self.payloads.sweep()
