@@ -33,7 +33,8 @@ def value_stock(start):
 def run_job(label, module, prepare, table, kills):
     context, started = module.get_context("spawn"), time.perf_counter()
     permits = context.Semaphore(kills)
-    with context.Pool(WORKERS, remember, (prepare(table), permits)) as pool:
+    options = {"retries": kills} if kills else {}
+    with context.Pool(WORKERS, remember, (prepare(table), permits), **options) as pool:
         total = sum(pool.map(value_stock, range(0, PRODUCTS, BATCH), chunksize=1))
         seconds = time.perf_counter() - started
         processes = [psutil.Process(), *psutil.Process().children()]

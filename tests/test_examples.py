@@ -20,6 +20,15 @@ README = (Path(ROOT) / "README.md").read_text()
 # Patterns of the lines that must be printed. They omit the parts that vary between runs.
 PROOFS = {
     "one_copy": [r"dsm_native.* s +\d+ MB in all   workers killed: 1", r"the same result: True"],
+    "convert_files": [
+        r"4997 files converted",
+        r"raised for item 1234 of the map.*",
+        r"    return zlib\.decompress\(data\)",
+        r".*WorkerLostError: .*SIGSEGV while running <lambda> on item 2345.*",
+        r"    ctypes\.string_at\(0\)",
+        r".*TaskTimeoutError: .* on item 3456",
+        r"    time\.sleep\(1\)",
+    ],
     "shared_images": [r"the same as computed by one process: True"],
     "frozen_training": [r"learned height: 3\.00", r"the workers grew by \d MB"],
     "frozen_service": [r"the latest prices: \[10, 10\]", r"300 answers; mixed versions: 0"],
@@ -167,7 +176,8 @@ def output_of(name: str, folder: Path) -> str:
         check=False,
     )
     assert ran.returncode == 0, ran.stderr
-    assert "SIGKILL" in ran.stderr if name == "one_copy" else ran.stderr == "", ran.stderr
+    expected = {"one_copy": "SIGKILL", "convert_files": "5000/5000"}.get(name)
+    assert expected in ran.stderr if expected else ran.stderr == "", ran.stderr
     return ran.stdout
 
 

@@ -328,7 +328,8 @@ bool dsm_call_queue_reply(dsm_call_queue *queue, uint32_t worker, dsm_record_shm
   if (dsm_mailbox_ring_append(&place->outcomes, &tail, record, payload) != DSM_OK) return false;
   dsm_mailbox_ring_publish(&place->outcomes, tail);
   DSM_CRASH_POINT("call_queue.replied");
-  dsm_store_release_u64(&place->taken, 0);
+  if (record->kind != DSM_CALL_EARLY_RESULT && record->kind != DSM_CALL_EARLY_ERROR)
+    dsm_store_release_u64(&place->taken, 0);
   wake_owner(queue->shared);
   return true;
 }

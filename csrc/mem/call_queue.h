@@ -12,8 +12,8 @@
  *
  *   a worker dies              dsm_call_queue_recover reports
  *   before the claim           DSM_CALL_UNSTARTED, unless another worker has claimed the call
- *   before its reply           DSM_CALL_LOST
- *   after its reply            nothing, or DSM_CALL_LOST with a serial that is no longer in use
+ *   before its last reply      DSM_CALL_LOST
+ *   after its last reply       nothing, or DSM_CALL_LOST with a serial that is no longer in use
  *
  * Two of the owner's threads can wait for outcomes. The leader needs one itself, and has priority.
  * The collector reads what no leader does.
@@ -25,7 +25,18 @@
 
 #define DSM_CALL_INLINE_BYTES 8192u /* the largest payload of a record */
 
-enum { DSM_CALL_REQUEST = 1, DSM_CALL_RESULT, DSM_CALL_ERROR, DSM_CALL_UNSTARTED, DSM_CALL_LOST };
+enum {
+  DSM_CALL_REQUEST = 1,
+  DSM_CALL_RESULT,
+  DSM_CALL_ERROR,
+  DSM_CALL_UNSTARTED,
+  DSM_CALL_LOST,
+  DSM_CALL_ISOLATED_REQUEST, /* each of its items gets its own outcome */
+  DSM_CALL_EARLY_RESULT,     /* of such an item that is not the last one */
+  DSM_CALL_EARLY_ERROR,
+  DSM_CALL_UNREADABLE, /* the worker cannot unpickle the request */
+  DSM_CALL_DECLINED,   /* the worker cannot map the file that the request names */
+};
 
 typedef struct dsm_call_worker_shm {
   dsm_atomic_u64 wanted, taken; /* serials, or 0 */
@@ -125,7 +136,7 @@ void dsm_call_queue_wait_working(dsm_call_queue *queue, uint32_t worker, uint32_
 bool dsm_call_queue_start_clock(dsm_call_queue *queue, uint64_t serial);
 /* True if the worker may reply, and false if the attempt has expired. */
 bool dsm_call_queue_finish(dsm_call_queue *queue, uint64_t serial);
-/* False if the ring is full. */
+/* False if the ring is full. After an early outcome, the worker still has the call. */
 bool dsm_call_queue_reply(dsm_call_queue *queue, uint32_t worker, dsm_record_shm *record,
                           const void *payload);
 

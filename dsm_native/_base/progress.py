@@ -43,7 +43,7 @@ class Bar:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None and not self._bar.disable:
+        if kind is None and not self._bar.disable and self._bar.total is None:
             self._bar.total = self._bar.n
         self._bar.close()
 

@@ -43,7 +43,7 @@ class Context(standard.BaseContext):
         initargs: Iterable[Any] = (),
         maxtasksperchild: int | None = None,
         *,
-        retries: Count = 1,
+        retries: Count = 0,
         task_timeout: Duration | None = None,
         memory_limit: Size | None = None,
         threads_per_worker: Count | None = None,

@@ -21,6 +21,7 @@ from dsm_native.mp.worker import Program
 
 WARNINGS_MAX = 10  # in one period
 PERIOD_SECONDS = 10.0
+RETRY_ADVICE = "; pass retries=1 if a call may safely start twice"
 
 
 class Death:
@@ -28,6 +29,7 @@ class Death:
 
     Args:
         call: The function's name, first item and item count of the call that it had.
+        is_isolated: Whether each item of that call has its own outcome.
         timeout: The `task_timeout` for which it was killed, or 0.
     """
 
@@ -37,12 +39,14 @@ class Death:
         code: int | None,
         gauge: WorkerGauge,
         call: tuple[str, int, int] | None,
+        is_isolated: bool,
         timeout: float,
     ) -> None:
         self.pid, self.call, self.timeout = pid, call, timeout
         self.code = -signal.SIGKILL if timeout else code
         self.ending = describe_exit(self.code) or "its exit status is unknown"
         self.activity = describe_activity(gauge, call)
+        self.has_quit, self._is_isolated = gauge.has_quit, is_isolated
         self.is_interrupted = code == -signal.SIGINT or gauge.is_interrupted
         self.stack = describe_final_stack(gauge.stacks.read_final(), OUTER_FILES)
 
@@ -56,12 +60,14 @@ class Death:
             return "No call is affected"
         _, first, count = self.call
         subject = "The call" if count == 1 else f"The chunk of {describe_items(first, count)}"
+        subject = "The item" if self._is_isolated else subject
         return f"{subject} {'runs again' if is_retried else 'fails'}"
 
     def create_error(self, program: Program, obstacle: str) -> BaseException:
         """Return the outcome of the call. `obstacle` is what prevents a retry, if not its count."""
         attempt = f"on its last attempt ({obstacle or f'retries={program.retries}'})"
-        place = f"while {self.activity}{self.stack}"
+        advice = RETRY_ADVICE * (not program.retries and not obstacle and not self.timeout)
+        place = f"while {self.activity}{advice}{self.stack}"
         if self.timeout:
             message = f"a call ran for longer than task_timeout={self.timeout:g} {attempt} {place}"
             return exceptions.TaskTimeoutError(message, self.pid, self.ending)
@@ -70,12 +76,12 @@ class Death:
 
 
 class DeathLog:
-    """Counts and logs deaths. Beyond a rate, one later warning sums them up."""
+    """Counts and logs deaths. Beyond a rate, one later warning sums up those without a retry."""
 
     def __init__(self) -> None:
         self.count = 0
         self._period_end = 0.0
-        self._logged = self._omitted = self._omitted_retries = 0
+        self._logged = self._omitted = 0
         self._last_text = ""
 
     def add(self, text: str, is_retried: bool = False) -> None:
@@ -84,23 +90,19 @@ class DeathLog:
         self.count += 1
         if not self._logged:
             self._period_end = time.monotonic() + PERIOD_SECONDS
-        if self._logged < WARNINGS_MAX:
+        if is_retried or self._logged < WARNINGS_MAX:
             self._logged += 1
             log_warning(text)
         else:
             self._omitted += 1
-            self._omitted_retries += is_retried
             self._last_text = text
 
     def flush(self, *, is_final: bool = False) -> None:
         """Log the summary if the period or the pool has ended."""
         if is_final or time.monotonic() >= self._period_end:
             if self._omitted:
-                log_warning(
-                    f"{self._omitted} more workers died, which caused {self._omitted_retries} "
-                    f"retries. The last one: {self._last_text}"
-                )
-            self._logged = self._omitted = self._omitted_retries = 0
+                log_warning(f"{self._omitted} more workers died. The last one: {self._last_text}")
+            self._logged = self._omitted = 0
 
 
 @dropping_unwritable_output()

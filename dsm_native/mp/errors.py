@@ -11,7 +11,7 @@ from multiprocessing import pool
 
 from dsm_native import exceptions
 from dsm_native._base.log import warn
-from dsm_native._base.notes import add_note
+from dsm_native._base.notes import add_note, note_item
 
 
 class DescriptorError(OSError, RuntimeError, EOFError):
@@ -30,6 +30,10 @@ class PoolErrors:
     def for_task(self, error: BaseException) -> object:
         """Return an object that is unpickled as the error, with its traceback as the cause."""
         return pool.ExceptionWithTraceback(error, error.__traceback__)  # type: ignore[attr-defined]
+
+    def note_item(self, error: BaseException, position: int) -> None:
+        """Name the item of a map in its error."""
+        note_item(error, position)
 
     def for_unsent_call(self, error: BaseException) -> BaseException:
         """Return the outcome of a call that cannot be pickled."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import multiprocessing
 import operator
@@ -16,22 +17,22 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from concurrent.futures.process import BrokenProcessPool
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from multiprocessing import pool
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.log import warn
 from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.tasks.call_queue import CALL, EACH, FutureJob
+from dsm_native._native.tasks.call_queue import CALL, EACH, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
-from dsm_native.mp.deaths import Death
+from dsm_native.mp.deaths import RETRY_ADVICE, Death
 from dsm_native.mp.diagnosis import Diagnosis
 from dsm_native.mp.errors import PoolErrors
+from dsm_native.mp.packing import Packer
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import check_buffersize
 from dsm_native.mp.supervisor import Place, Supervisor
@@ -101,12 +102,10 @@ def _attach_traceback(error: BaseException, text: str) -> BaseException:
 
 
 class _ExecutorSupervisor(Supervisor):
-    """Gives up as the standard executor does if a start fails, or if the program aborts it."""
+    """Breaks as the standard executor does, except after a timeout or with retries."""
 
     failure: str | None = None
     is_aborting = False  # the program has canceled all futures or terminated a worker
-    replaces_workers = True
-    _death_advice = " Pass replace_workers=False if a death should break the executor."
     _is_exiting = False
     _signaled: tuple[float, Death] | None = None  # the latest death by Ctrl-C or SIGTERM
 
@@ -126,12 +125,15 @@ class _ExecutorSupervisor(Supervisor):
             if time.monotonic() - death_time < SAME_SIGNAL_SECONDS:
                 self.break_down(str(death))
 
-    def break_down(self, cause: str, method: str = "terminate") -> None:
+    def break_down(self, cause: str, method: str = "terminate", death: Death | None = None) -> None:
         """End the workers with that method of `Process`, and fail the unfinished futures."""
         with self._lock:
             self.failure = self.failure or f"the process pool is not usable anymore: {cause}"
             self.queue.close()
-            self.queue.fail_jobs(BrokenProcessPool(self.failure))
+            error = BrokenProcessPool(self.failure)
+            if death is not None:
+                error = ProcessLostError(self.failure, death.pid, death.ending)
+            self.queue.fail_jobs(error)
             for process in self.processes.copy():
                 getattr(process, method)()
 
@@ -160,9 +162,12 @@ class _ExecutorSupervisor(Supervisor):
         if self.failure or (self.is_aborting and death.code and not death.timeout):
             self._deaths.count += 1
             self.break_down(f"worker {death.pid} ended after terminate() or cancel_futures=True")
-        elif not self.replaces_workers:
-            self._deaths.add(f"{death}. The executor is now broken (replace_workers=False).")
-            self.break_down(f"{death}{death.stack}")
+        elif not self._program.retries and not death.timeout:
+            if death.is_interrupted:  # the user knows
+                self._deaths.count += 1
+            else:
+                self._deaths.add(f"{death}. The executor is now broken.")
+            self.break_down(f"{death} (retries=0){RETRY_ADVICE}{death.stack}", death=death)
         else:
             return super()._handle_death(place, death)
         return BrokenProcessPool(self.failure)
@@ -182,7 +187,7 @@ class _ExecutorSupervisor(Supervisor):
     def _handle_failed_start(self, place: Place, pid: int, ending: str, code: int | None) -> None:
         if code is not None and code >= 0:
             self.break_down(f"worker {pid} failed in its initializer or an import: {ending}")
-        elif not self.replaces_workers:
+        elif not self._program.retries:
             self.break_down(f"a worker did not become ready: {ending}")
         elif self.failure is None:
             super()._handle_failed_start(place, pid, ending, code)
@@ -214,20 +219,31 @@ upstream.call_before_threads_are_joined(_finish_work)
 class _ChunkFunction:
     """Applies a function to a chunk. `submit` unwraps it, so that a timeout covers one item."""
 
-    def __init__(self, function: Callable[..., Any], is_bounded: bool) -> None:
-        self.function, self.is_bounded = function, is_bounded
-        self.next_item = 0
+    def __init__(self, function: Callable[..., Any], packed: Any, is_bounded: bool) -> None:
+        self.function, self.packed, self.is_bounded = function, packed, is_bounded
+        self.next_item, self.cursor = 0, Cursor()
+
+    def __reduce__(self) -> tuple[Any, ...]:  # a subclass may wrap it in its own `submit`
+        return _ChunkFunction, (self.function, None, self.is_bounded)
 
     def __call__(self, chunk: Iterable[Any]) -> list[Any]:
         return [self.function(*args) for args in chunk]
 
 
-def _flatten(chunks: Iterable[list[Any]]) -> Iterator[Any]:
+def _flatten(chunks: Iterable[list[Any]], cursor: Cursor) -> Iterator[Any]:
     """Yield the items of the lists without retaining them."""
     for chunk in chunks:
         chunk.reverse()
-        for _ in range(len(chunk)):
+        for _ in range(count := len(chunk)):
             yield chunk.pop()
+        cursor.position += count
+
+
+def _sample(iterable: Iterable[Any]) -> Any:
+    """Return items of an argument of `map`, if reading them has no effect."""
+    if type(iterable) is repeat:
+        return [one for one in gc.get_referents(iterable) if one is not repeat] * 2
+    return iterable if type(iterable) in (list, tuple) else ()
 
 
 def _map_bounded(
@@ -238,7 +254,6 @@ def _map_bounded(
     pending = deque(islice(submissions, bound))
 
     def read_results() -> Iterator[Any]:
-        unread.detach()
         try:
             while pending:
                 pending[0].result(None if deadline is None else deadline - time.monotonic())
@@ -248,23 +263,14 @@ def _map_bounded(
             for future in pending:
                 future.cancel()
 
-    results = read_results()
-    unread = weakref.finalize(results, _warn_of_unread_map, bound, os.getpid())
-    if len(pending) < bound:  # the input has ended
-        unread.detach()
-    return results
-
-
-def _warn_of_unread_map(bound: int, pid: int) -> None:
-    if pid == os.getpid():
-        message = "map(buffersize=%d) ran only that many chunks, because its results were not read"
-        warn(f"{message}; loop over them, or omit buffersize", bound, once="unread map")
+    return read_results()
 
 
 class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
-    """A standard `ProcessPoolExecutor` that uses shared memory and survives killed workers.
+    """A standard `ProcessPoolExecutor` that uses shared memory.
 
-    On every Python, `map` takes `buffersize`, the most chunks that are submitted and unread.
+    It also accepts lambdas and closures. On every Python, `map` takes `buffersize`, the most
+    chunks that are submitted and unread.
 
     Args:
         max_workers: The most workers. Defaults to the number of CPUs.
@@ -274,19 +280,18 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         max_tasks_per_child: The number of calls or chunks after which a worker is replaced. It
             changes the default start method to "spawn", and excludes "fork".
         retries: How often a call or chunk is repeated after its worker has died. It then fails
-            with a `WorkerLostError` that is also a `BrokenProcessPool`.
+            with a `WorkerLostError` that is also a `BrokenProcessPool`. Without retries, a death
+            breaks the executor, as in the standard library.
         task_timeout: Seconds that one call of the function may take. Its worker is then killed,
             and the last attempt fails with `TaskTimeoutError`.
         memory_limit: Bytes that calls may allocate in one worker before they get `MemoryError`.
         threads_per_worker: The threads of BLAS, OpenMP, PyTorch and similar libraries in each
             worker. By default, the workers share the CPUs. With this option, the default number of
             workers is the usable CPUs divided by it.
-        replace_workers: If False, any death of a worker breaks the executor, as in the standard
-            library. Nothing is then retried.
 
     Raises:
         ValueError: If a count or limit is out of range.
-        TypeError: If `initializer` is not callable, or `replace_workers` is not a bool.
+        TypeError: If `initializer` is not callable.
     """
 
     _supervisor: _ExecutorSupervisor
@@ -299,14 +304,11 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         initargs: Iterable[Any] = (),
         *,
         max_tasks_per_child: int | None = None,
-        retries: Count = 1,
+        retries: Count = 0,
         task_timeout: Duration | None = None,
         memory_limit: Size | None = None,
         threads_per_worker: Count | None = None,
-        replace_workers: bool = True,
     ) -> None:
-        if replace_workers not in (True, False):
-            raise TypeError(f"replace_workers must be True or False, not {replace_workers!r}")
         threads = WorkerThreads(threads_per_worker)
         if max_workers is None:
             max_workers = threads.count_workers()
@@ -332,12 +334,15 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         self._max_workers = count = operator.index(max_workers)
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
         self._errors = _ExecutorErrors()
+        self._packer = Packer(context.get_start_method(allow_none=False), initializer)
+        initializer = self._packer.wrap_initializer()
         program = Program(
             self._errors, initializer, initargs, max_tasks_per_child, threads, **limits
         )
         # A future that is sent cannot be canceled, so no more are sent than by the standard class.
-        self._supervisor = _ExecutorSupervisor(context.Process, program, count, 2 * count + 1)
-        self._supervisor.replaces_workers = replace_workers
+        self._supervisor = _ExecutorSupervisor(
+            context.Process, program, self._packer, count, 2 * count + 1
+        )
         self._growth_lock = threading.RLock()
         self._is_shut_down = False
         self._registry = _registry.get()
@@ -403,11 +408,12 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
                 self._grow()
             future = futures.Future()
             if type(fn) is _ChunkFunction:
-                chunk = args[0]
-                job = FutureJob(future, EACH, fn.function, chunk, None, fn.next_item, fn.is_bounded)
+                chunk, place = args[0], (fn.next_item, fn.is_bounded, fn.cursor)
+                job = FutureJob(future, EACH, fn.packed, chunk, None, *place)
                 fn.next_item += len(chunk)
             else:
-                job = FutureJob(future, CALL, fn, args, kwargs or None)
+                function = self._packer.pack_call(fn, args, kwargs)
+                job = FutureJob(future, CALL, function, args, kwargs or None)
             if not supervisor.queue.submit(job):
                 self._check_open()
             return future
@@ -418,13 +424,20 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             calls = zip(*iterables, strict=False)
             chunks = iter(lambda: tuple(islice(calls, chunksize)), ())
             bound = check_buffersize(buffersize)
-            function = _ChunkFunction(fn, bound > 0)
+            if not self._supervisor.places:
+                self._packer.script.record_start()  # the first chunk starts the workers
+            common = [
+                one for items in iterables for one in self._packer.find_common(_sample(items))
+            ]
+            is_lazy = any(type(items) not in (list, tuple, range, repeat) for items in iterables)
+            packed = self._packer.pack_map(fn, [] if is_lazy and bound else common, is_lazy=is_lazy)
+            function = _ChunkFunction(fn, packed, bound > 0)
             if bound:
                 submissions = map(partial(self.submit, function), chunks)
                 results = _map_bounded(submissions, bound, timeout, **options)
             else:
                 results = futures.Executor.map(self, function, chunks, timeout=timeout, **options)
-            return _flatten(results)
+            return _flatten(results, function.cursor)
 
         # Programs read these private members of the base class to end workers or show progress.
         @property

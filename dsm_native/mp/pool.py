@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import operator
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from multiprocessing import pool as standard
 from multiprocessing import util
@@ -24,8 +25,9 @@ from dsm_native._native.tasks.call_queue import (
 )
 from dsm_native.mp.diagnosis import Diagnosis
 from dsm_native.mp.errors import PoolErrors
+from dsm_native.mp.packing import Packer
 from dsm_native.mp.private_members import declare_absent
-from dsm_native.mp.streams import BoundedIterator, check_buffersize
+from dsm_native.mp.streams import StreamIterator, check_buffersize
 from dsm_native.mp.supervisor import Supervisor
 from dsm_native.mp.worker import Program
 from dsm_native.mp.worker_threads import WorkerThreads
@@ -35,16 +37,18 @@ if TYPE_CHECKING:
     from multiprocessing.pool import AsyncResult as AsyncResult
     from multiprocessing.pool import IMapIterator as IMapIterator
     from multiprocessing.pool import MapResult as MapResult
-    from typing import TypeVar
+    from typing import Literal, TypeVar, overload
 
     from dsm_native._native.parsing import Count, Duration, Size
 
+    _Progress = Callable[[int], object] | bool | None
     _Item = TypeVar("_Item")
     _Result = TypeVar("_Result")
 
 __all__ = ["Pool", "ThreadPool"]
 
 CALLS_AHEAD = 512  # about as many short calls as the standard pool's pipe holds
+STANDARD_CHUNKS, SMALL_CHUNKS = 4, 64  # of a map without `chunksize`, for each worker
 EXIT_PRIORITY = 15  # that of the standard pool, which ends before queues and managers
 
 
@@ -84,7 +88,10 @@ class _TaskQueue:
 class Pool(standard.Pool, Diagnosis):
     """A `multiprocessing.pool.Pool` that uses shared memory and survives killed workers.
 
-    `imap` and `imap_unordered` also take `buffersize`, the most chunks that are sent and unread.
+    It also accepts lambdas and closures. `map`, `starmap`, `imap` and `imap_unordered` take two
+    more keywords. `progress=True` shows a bar, and a function is called with 1 for each finished
+    item. With `return_exceptions=True`, an item's exception, crash or timeout takes the place of
+    its result. The iterators also take `buffersize`, the most chunks that are sent and unread.
 
     Args:
         processes: The number of workers. Defaults to the number of CPUs.
@@ -93,7 +100,7 @@ class Pool(standard.Pool, Diagnosis):
         maxtasksperchild: The number of calls or chunks after which a worker is replaced.
         context: The context that starts the workers.
         retries: How often a call or chunk is repeated after its worker has died. It then fails
-            with `WorkerLostError`.
+            with `WorkerLostError`. By default, no call starts twice.
         task_timeout: Seconds that one call of the function may take. Its worker is then killed,
             and the last attempt fails with `TaskTimeoutError`.
         memory_limit: Bytes that calls may allocate in one worker before they get `MemoryError`.
@@ -114,7 +121,7 @@ class Pool(standard.Pool, Diagnosis):
         maxtasksperchild: int | None = None,
         context: BaseContext | None = None,
         *,
-        retries: Count = 1,
+        retries: Count = 0,
         task_timeout: Duration | None = None,
         memory_limit: Size | None = None,
         threads_per_worker: Count | None = None,
@@ -135,9 +142,12 @@ class Pool(standard.Pool, Diagnosis):
             raise TypeError("initializer must be a callable")
         self._processes = count = operator.index(processes)
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
+        self._packer = packer = Packer(self._ctx.get_start_method(), initializer)
+        initializer, self._recycles = packer.wrap_initializer(), maxtasksperchild is not None
         self._supervisor = supervisor = Supervisor(
             partial(_create_worker, self.Process, self._ctx),
             Program(PoolErrors(), initializer, initargs, maxtasksperchild, threads, **limits),
+            packer,
             count,
             count + CALLS_AHEAD,
         )
@@ -161,29 +171,74 @@ class Pool(standard.Pool, Diagnosis):
         return job
 
     def _submit_map(
-        self, mode: int, func: Any, iterable: Any, chunksize: int | None, *callbacks: Any
+        self,
+        mode: int,
+        func: Any,
+        iterable: Any,
+        chunksize: int | None,
+        callbacks: tuple[Any, Any] = (None, None),
+        returns_errors: bool = False,
     ) -> Any:
         self._check_running()
         items = iterable if hasattr(iterable, "__len__") else list(iterable)
-        if chunksize is None or len(items) == 0:
-            chunksize = -(-len(items) // (4 * self._processes))
-        return self._submit(_MapResult(self, mode, func, items, chunksize, *callbacks))
+        if len(items) == 0:
+            chunksize = 0
+        elif chunksize is None or chunksize > 0:
+            func, allows_small_chunks = self._packer.plan_map(func, items, raises=returns_errors)
+            if chunksize is None:
+                chunksize = -(-len(items) // (STANDARD_CHUNKS * self._processes))
+                if chunksize > 1 and not self._recycles and allows_small_chunks():
+                    chunksize = -(-len(items) // (SMALL_CHUNKS * self._processes))
+        job = _MapResult(self, mode, func, items, chunksize, *callbacks, returns_errors)
+        return self._submit(job)
+
+    def _run_map(
+        self, mode: int, func: Any, iterable: Any, chunksize: Any, progress: Any, returns: bool
+    ) -> Any:
+        if progress is None:
+            return self._submit_map(mode, func, iterable, chunksize, (None, None), returns).get()
+        self._check_running()
+        items = iterable if hasattr(iterable, "__len__") else list(iterable)
+        with _open_progress(progress, len(items)) as advance:
+            job = self._submit_map(mode, func, items, chunksize, (None, None), returns)
+            job._follow(advance)
+            try:
+                return job.get()
+            except Exception as error:
+                if not job.ready():  # `progress` has raised it
+                    self._supervisor.queue.cancel(job, error)
+                raise
 
     def _submit_stream(
-        self, func: Any, iterable: Any, chunksize: int, buffersize: int | None, is_ordered: bool
+        self,
+        kind: type[StreamJob],
+        func: Any,
+        iterable: Any,
+        chunksize: int,
+        buffersize: int | None,
+        progress: Any,
+        returns_errors: bool,
     ) -> Any:
         self._check_running()
         if chunksize < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize}")
-        kind = _IMapIterator if is_ordered else _IMapUnorderedIterator
-        job = kind(self, func, iterable, chunksize, is_ordered, check_buffersize(buffersize))
-        if buffersize is None:
-            outcomes = self._submit(job)
-        elif self._supervisor.queue.submit_bounded(job):
-            outcomes = BoundedIterator(job)
+        bound, is_ordered = check_buffersize(buffersize), kind is _IMapIterator
+        is_lazy = type(iterable) not in (list, tuple, range)
+        func = self._packer.pack_map(func, [], is_lazy=is_lazy, raises=returns_errors)
+        outcomes: Any = kind(self, func, iterable, chunksize, is_ordered, bound, returns_errors)
+        if bound or progress is not None:
+            with ExitStack() as stack:
+                total = 0 if progress is None else operator.length_hint(iterable)
+                outcomes._follow(stack.enter_context(_open_progress(progress, total)))
+                if not bound:
+                    self._submit(outcomes)
+                elif not self._supervisor.queue.submit_bounded(outcomes):
+                    raise ValueError("Pool not running")
+                outcomes = StreamIterator(outcomes, stack.pop_all().close)
         else:
-            raise ValueError("Pool not running")
-        return outcomes if chunksize == 1 else (item for chunk in outcomes for item in chunk)
+            self._submit(outcomes)
+        is_flat = chunksize == 1 or returns_errors
+        return outcomes if is_flat else (item for chunk in outcomes for item in chunk)
 
     def close(self) -> None:
         """Accept no more work. The workers exit when all work is complete."""
@@ -208,50 +263,121 @@ class Pool(standard.Pool, Diagnosis):
 
     if TYPE_CHECKING:
 
-        def imap(  # noqa: D102
+        @overload
+        def map(
             self,
             func: Callable[[_Item], _Result],
             iterable: Iterable[_Item],
-            chunksize: int | None = 1,
+            chunksize: int | None = None,
             *,
-            buffersize: int | None = None,
-        ) -> IMapIterator[_Result]: ...
+            progress: _Progress = None,
+            return_exceptions: Literal[False] = False,
+        ) -> list[_Result]: ...
+        @overload
+        def map(
+            self,
+            func: Callable[[_Item], _Result],
+            iterable: Iterable[_Item],
+            chunksize: int | None = None,
+            *,
+            progress: _Progress = None,
+            return_exceptions: bool,
+        ) -> list[_Result | BaseException]: ...
+        def map(self, *args: Any, **kwargs: Any) -> Any: ...  # noqa: D102
 
-        def imap_unordered(  # noqa: D102
+        @overload
+        def starmap(
+            self,
+            func: Callable[..., _Result],
+            iterable: Iterable[Iterable[Any]],
+            chunksize: int | None = None,
+            *,
+            progress: _Progress = None,
+            return_exceptions: Literal[False] = False,
+        ) -> list[_Result]: ...
+        @overload
+        def starmap(
+            self,
+            func: Callable[..., _Result],
+            iterable: Iterable[Iterable[Any]],
+            chunksize: int | None = None,
+            *,
+            progress: _Progress = None,
+            return_exceptions: bool,
+        ) -> list[_Result | BaseException]: ...
+        def starmap(self, *args: Any, **kwargs: Any) -> Any: ...  # noqa: D102
+
+        @overload
+        def imap(
             self,
             func: Callable[[_Item], _Result],
             iterable: Iterable[_Item],
             chunksize: int | None = 1,
             *,
             buffersize: int | None = None,
+            progress: _Progress = None,
+            return_exceptions: Literal[False] = False,
         ) -> IMapIterator[_Result]: ...
+        @overload
+        def imap(
+            self,
+            func: Callable[[_Item], _Result],
+            iterable: Iterable[_Item],
+            chunksize: int | None = 1,
+            *,
+            buffersize: int | None = None,
+            progress: _Progress = None,
+            return_exceptions: bool,
+        ) -> IMapIterator[_Result | BaseException]: ...
+        def imap(self, *args: Any, **kwargs: Any) -> Any: ...  # noqa: D102
+
+        imap_unordered = imap
 
     else:  # the types and the documentation are those of the base class
 
         def apply_async(self, func, args=(), kwds=None, callback=None, error_callback=None):
+            func = self._packer.pack_call(func, args, kwds)
             return self._submit(_ApplyResult(self, func, args, kwds, callback, error_callback))
 
-        def map(self, func, iterable, chunksize=None):
-            return self._submit_map(MAP, func, iterable, chunksize, None, None).get()
+        def map(self, func, iterable, chunksize=None, *, progress=None, return_exceptions=False):
+            return self._run_map(MAP, func, iterable, chunksize, progress, return_exceptions)
 
         def map_async(self, func, iterable, chunksize=None, callback=None, error_callback=None):
-            return self._submit_map(MAP, func, iterable, chunksize, callback, error_callback)
+            return self._submit_map(MAP, func, iterable, chunksize, (callback, error_callback))
 
-        def starmap(self, func, iterable, chunksize=None):
-            return self._submit_map(STARMAP, func, iterable, chunksize, None, None).get()
+        def starmap(
+            self, func, iterable, chunksize=None, *, progress=None, return_exceptions=False
+        ):
+            return self._run_map(STARMAP, func, iterable, chunksize, progress, return_exceptions)
 
         def starmap_async(self, func, iterable, chunksize=None, callback=None, error_callback=None):
-            return self._submit_map(STARMAP, func, iterable, chunksize, callback, error_callback)
+            return self._submit_map(STARMAP, func, iterable, chunksize, (callback, error_callback))
 
-        def imap(self, func, iterable, chunksize=1, *, buffersize=None):
-            return self._submit_stream(func, iterable, chunksize, buffersize, True)
+        def imap(
+            self, func, iterable, chunksize=1, *,
+            buffersize=None, progress=None, return_exceptions=False,
+        ):  # fmt: skip
+            options = chunksize, buffersize, progress, return_exceptions
+            return self._submit_stream(_IMapIterator, func, iterable, *options)
 
-        def imap_unordered(self, func, iterable, chunksize=1, *, buffersize=None):
-            return self._submit_stream(func, iterable, chunksize, buffersize, False)
+        def imap_unordered(
+            self, func, iterable, chunksize=1, *,
+            buffersize=None, progress=None, return_exceptions=False,
+        ):  # fmt: skip
+            options = chunksize, buffersize, progress, return_exceptions
+            return self._submit_stream(_IMapUnorderedIterator, func, iterable, *options)
 
 
 declare_absent(Pool, extra=("_quick_get",))
 declare_absent(_ApplyResult, _MapResult, _IMapIterator, _IMapUnorderedIterator)
+
+
+def _open_progress(progress: Any, total: int) -> AbstractContextManager[Any]:
+    if progress is None:
+        return nullcontext()
+    from dsm_native._base.progress import open_progress
+
+    return open_progress(progress, total)
 
 
 def _create_worker(create: Callable[..., Any], context: BaseContext, **options: Any) -> Any:

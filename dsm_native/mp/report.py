@@ -9,6 +9,11 @@ from dsm_native.mp.stacks import describe_call
 
 _BAR_COLUMNS = 24
 _BAR_SYMBOLS = {"starting": "+", "running": "#", "moving": "=", "waiting": "."}
+_LOADING_SECONDS_MIN = 0.001  # of an average chunk, below which its arguments are not large
+_LOADING_ADVICE = (
+    "Unpickling the arguments takes longer than the calls. Pass large data that the calls repeat "
+    "through dsm_native.freeze."
+)
 
 
 @dataclass(frozen=True)
@@ -69,6 +74,8 @@ class PoolReport:
         workers: The times of each worker.
         threads_per_worker: The most threads that each worker's numeric libraries got at its start,
             or None if the pool has left them alone.
+        unpickling_dominates: Whether the workers have spent more time on unpickling large arguments
+            than on running the calls. `freeze` avoids that for data that the calls repeat.
     """
 
     calls: int
@@ -80,6 +87,7 @@ class PoolReport:
     slowest: ChunkReport | None
     workers: tuple[WorkerReport, ...]
     threads_per_worker: int | None = None
+    unpickling_dominates: bool = False
 
     def __str__(self) -> str:
         titles = "".join(f"{symbol} {name}".rjust(12) for name, symbol in _BAR_SYMBOLS.items())
@@ -92,6 +100,7 @@ class PoolReport:
                 f"{'worker':<7}{'calls':>11}{titles}{'CPU':>12}",
                 *map(_format_row, self.workers),
                 f"threads per worker: {self.threads_per_worker or 'not limited by the pool'}",
+                *[_LOADING_ADVICE] * self.unpickling_dominates,
             ]
         )
 
@@ -115,13 +124,16 @@ def _format_size(size: int) -> str:
     return f"{size} B"
 
 
-def measure_pool(queue: OwnerEnd, pids: list[int], deaths: int, threads: int | None) -> PoolReport:
+def measure_pool(
+    queue: OwnerEnd, pids: list[int], deaths: int, threads: int | None, parcel_bytes: int
+) -> PoolReport:
     """Read the counters of a queue, and the gauges of the workers that have these pids."""
-    workers, slowest = [], None
+    workers, slowest, loading = [], None, 0.0
     for index, pid in enumerate(pids):
         gauge = WorkerGauge(queue, index)
         seconds = gauge.read_seconds()
         seconds["moving"] = seconds["loading"] + seconds["replying"]
+        loading += seconds["loading"]
         times = {name: seconds[name] for name in _BAR_SYMBOLS}
         workers.append(WorkerReport(pid, gauge.calls, **times, cpu=gauge.cpu_seconds))
     if queue.slowest is not None:
@@ -129,5 +141,7 @@ def measure_pool(queue: OwnerEnd, pids: list[int], deaths: int, threads: int | N
         items = None if first < 0 else range(first, first + count)
         slowest = ChunkReport(function, items, queue.slowest_ns / 1e9)
     counts = sum(worker.calls for worker in workers), queue.chunks, deaths, queue.retried
-    sizes = queue.bytes_sent, queue.bytes_received
-    return PoolReport(*counts, *sizes, slowest, tuple(workers), threads)
+    sizes = queue.bytes_sent + parcel_bytes, queue.bytes_received
+    running = sum(worker.running for worker in workers)
+    dominates = loading > max(running, _LOADING_SECONDS_MIN * max(queue.chunks, 50))
+    return PoolReport(*counts, *sizes, slowest, tuple(workers), threads, dominates)

@@ -15,7 +15,9 @@ from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
 from dsm_native.mp.arguments import format_arguments
 
 # The outer frames are the pool's, or those of the parent that forked the worker.
-OUTER_FILES = (os.path.join(os.path.dirname(__file__), "worker.py"),)
+OUTER_FILES = [
+    os.path.join(os.path.dirname(__file__), f"{x}.py") for x in ("worker", "initializers")
+]
 
 
 def describe_items(first: int, count: int) -> str:

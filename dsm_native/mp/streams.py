@@ -1,9 +1,10 @@
-"""The `buffersize` of `imap`, `imap_unordered` and an executor's `map`."""
+"""The iterators of `imap` and `imap_unordered` that have a `buffersize` or a progress bar."""
 
 from __future__ import annotations
 
 import operator
 import sys
+from collections.abc import Callable
 from multiprocessing import pool
 from typing import Any
 
@@ -21,14 +22,21 @@ def check_buffersize(buffersize: Any) -> int:
     return min(operator.index(buffersize), sys.maxsize)
 
 
-class BoundedIterator(pool.IMapIterator):  # type: ignore[type-arg]
-    """Reads a stream that has a bound, and ends it if the program drops it halfway."""
+class StreamIterator(pool.IMapIterator):  # type: ignore[type-arg]
+    """Reads a stream. If the program drops it halfway, a stream with a bound ends.
 
-    def __init__(self, job: StreamJob) -> None:
-        self._stream = job
+    `close` is called when the stream has ended or is dropped.
+    """
+
+    def __init__(self, job: StreamJob, close: Callable[[], object]) -> None:
+        self._stream, self._close = job, close
 
     def __next__(self, timeout: float | None = None) -> Any:
-        return self._stream.next(timeout)
+        try:
+            return self._stream.next(timeout)
+        except StopIteration:
+            self._close()
+            raise
 
     next = __next__
 
@@ -37,3 +45,4 @@ class BoundedIterator(pool.IMapIterator):  # type: ignore[type-arg]
 
     def __del__(self) -> None:
         self._stream._abandon()
+        self._close()

@@ -24,6 +24,7 @@ from dsm_native._native.tasks.call_queue import SPOOL_BYTES, OwnerEnd, WorkerGau
 from dsm_native._native.tasks.spool import Spool, open_memory_file
 from dsm_native.mp.deaths import Death, DeathLog
 from dsm_native.mp.descriptors import Descriptor
+from dsm_native.mp.packing import Packer
 from dsm_native.mp.sleep_clock import SleepClock
 from dsm_native.mp.stacks import ANSWER_SECONDS, collect_stacks
 from dsm_native.mp.worker import Program
@@ -65,14 +66,16 @@ class Supervisor:
         slots: The most calls that are sent and unfinished.
     """
 
-    _retry_advice = " Pass retries=0 if an item must not start twice."
-    _death_advice = ""
-
     def __init__(
-        self, create_process: Callable[..., Any], program: Program, count: int, slots: int
+        self,
+        create_process: Callable[..., Any],
+        program: Program,
+        packer: Packer,
+        count: int,
+        slots: int,
     ) -> None:
         self._create_process, self._program = create_process, program
-        self._count, self._slots = count, slots
+        self.packer, self._count, self._slots = packer, count, slots
         can_share = resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY
         files = min(count, RESULT_FILES_MAX) if can_share else count
         self._calls, *self._results = (Descriptor(open_memory_file()) for _ in range(1 + files))
@@ -80,7 +83,7 @@ class Supervisor:
         self.queue = OwnerEnd(
             self._calls.fileno(), count, slots, spools, program.errors, program.retries
         )
-        self.queue.has_greenlets = green()
+        self.queue.has_greenlets, self.queue.dump_refused = green(), packer.dump_refused
         self._wakeup_reader, self._wakeup_writer = map(
             Descriptor, os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         )
@@ -100,6 +103,8 @@ class Supervisor:
 
     def add_workers(self, count: int) -> None:
         """Start more workers, and then the threads, so that the first forks copy none."""
+        if not self.places:
+            self.packer.script.record_start()
         try:
             for _ in range(count):
                 place = Place(len(self.places), WorkerGauge(self.queue, len(self.places)))
@@ -132,8 +137,14 @@ class Supervisor:
             place.earlier_start_seconds = place.gauge.read_seconds()["starting"]
             place.sleep_clock = SleepClock()
             place.gauge.record_start()
-            with resetting_forked_buffers() if is_background else nullcontext():
-                self._program.start_worker(process, self._count)
+            try:
+                with resetting_forked_buffers() if is_background else nullcontext():
+                    self._program.start_worker(process, self._count)
+            except BaseException:
+                if process.pid is not None:  # a later step has failed
+                    process.kill()
+                    process.join()
+                raise
             place.pid, place.process = process.pid, process
             self.processes.append(process)
 
@@ -145,7 +156,13 @@ class Supervisor:
         self.queue.check_process()
         self._record_cpu_times()
         pids = [place.pid for place in self.places]
-        return measure_pool(self.queue, pids, self._deaths.count, self._program.threads.count)
+        return measure_pool(
+            self.queue,
+            pids,
+            self._deaths.count,
+            self._program.threads.count,
+            self.packer.bytes_written,
+        )
 
     def _record_cpu_times(self) -> None:
         # A worker records its own only between calls, and may be killed during a long one.
@@ -222,6 +239,7 @@ class Supervisor:
                 thread.join()
 
     def _free_files(self) -> None:
+        self.packer.close()
         # Other children of this process may have inherited the descriptors.
         for file in (self._calls, *self._results):
             os.ftruncate(file.fileno(), self.queue.size if file is self._calls else 0)
@@ -329,9 +347,10 @@ class Supervisor:
             return
         self.processes.remove(process)
         has_retired = place.gauge.read_phase()[0] == "absent"
+        is_isolated = self.queue.catch_up(place.index)
         call = self.queue.find_call(place.index)
         timeout = self._program.task_timeout if place.kill_time else 0
-        death = Death(place.pid, process.exitcode, place.gauge, call, timeout)
+        death = Death(place.pid, process.exitcode, place.gauge, call, is_isolated, timeout)
         place.gauge.record_exit()
         error = None if has_retired else self._handle_death(place, death)
         if not self.queue.is_ready(place.index):
@@ -352,13 +371,14 @@ class Supervisor:
             self._deaths.add(f"{death}{death.stack}")
             return None
         is_retried, obstacle = False, "Ctrl-C prevents a retry" if death.is_interrupted else ""
+        if death.has_quit and not obstacle:
+            obstacle = "the call ended its worker, as with sys.exit, which prevents a retry"
         try:
             is_retried = not obstacle and self.queue.prepare_retry(place.index)
         except BaseException as error:
             obstacle = f"pickling it for a retry raised {error!r:.500}"
-        advice = self._retry_advice * is_retried + self._death_advice
         sequel = death.describe_sequel(is_retried)
-        self._deaths.add(f"{death}. {sequel}.{advice}{death.stack * is_retried}", is_retried)
+        self._deaths.add(f"{death}. {sequel}.{death.stack * is_retried}", is_retried)
         if is_retried or death.call is None:
             return None
         self.queue.forbid_retry(place.index)

@@ -140,15 +140,16 @@ ITEMS = [
     "np().float32(n)", "np().arange(n)", "np().full(20_000, n)", "np().ones((90, 70)).T",
     "np().arange(9000)[::2]", "frozen(np().arange(n * 500))", "np().array(n, '>i2')",
 ]  # fmt: skip
-SHARED = ["[]", "{}", "Box([])", "np().zeros(3)", "np().zeros(9000)"]
+SHARED, SHARED_ARRAYS = ["[]", "{}", "Box([])"], ["np().zeros(3)", "np().zeros(9000)"]
 FUNCTIONS = [
     "echo", "twice", "view", "mutate", "mutate", "read_global", "environment", "callable",
     "Box([])", "Box([]).add", "Box.wrap", "functools.partial(with_options, options=shared)",
-    "operator.attrgetter('__class__.__name__')", "(lambda item: 0)", "None",
+    "operator.attrgetter('__class__.__name__')", "None",
 ]  # fmt: skip
 ERRORS = ["KeyError", "OSError", "Refusal", "Unpicklable"]
 SOURCES = ["items", "tuple(items)", "iter(items)", "(x for x in items)", "collections.deque(items)"]
-# The standard chunk size depends on how many workers are alive, so these exclude recycling.
+# The standard chunk size depends on how many workers are alive, so these exclude recycling. Ours is
+# smaller, which shows only in a shared array and after StopIteration, so they exclude those too.
 DEFAULT_CHUNK_CALLS = [
     "pool.map({f}, {source})",
     "with_callbacks(pool.starmap_async, {f}, list(zip({source})))",
@@ -192,17 +193,20 @@ def generate_step(choose, calls, is_serial, has_state):
     """Return the lines that create some items, pass them to the pool and show them again."""
     count = choose([0, 1, 2, 5, 9, 17, 40])
     item = choose(["{}", "{}", "{} if n % 2 else {}", "[{}, {}]"])
-    lines = [f"shared = {choose(SHARED)}"]
+    template = choose(calls)
+    has_chunksize = template not in DEFAULT_CHUNK_CALLS
+    lines = [f"shared = {choose(SHARED + SHARED_ARRAYS * has_chunksize)}"]
     lines += [f"items = [{item.format(choose(ITEMS), choose(ITEMS))} for n in range({count})]"]
     function = choose(FUNCTIONS + ["count"] * 5 * has_state)
     if count and choose(range(4)) == 0:  # one failure, because the first of several is a race
-        errors = ERRORS + ["StopIteration"] * is_serial  # its effect depends on the order of chunks
+        # The effect of StopIteration depends on the order of chunks.
+        errors = ERRORS + ["StopIteration"] * (is_serial and has_chunksize)
         function, item = choose(
             [(f"functools.partial(fail, {kind})", "...") for kind in errors]
             + [("spoil", "..."), ("callable", "Unpicklable()")]
         )
         lines += [f"items[{choose(range(count))}] = {item}"]
-    call = choose(calls).format(f=function, source=choose(SOURCES), chunk=choose([0, 1, 2, 3, 50]))
+    call = template.format(f=function, source=choose(SOURCES), chunk=choose([0, 1, 2, 3, 50]))
     return [*lines, f"show(lambda: {call})", "show(lambda: shared)"]
 
 

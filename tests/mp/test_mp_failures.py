@@ -32,9 +32,9 @@ def await_pid(path):
 
 
 @METHODS
-def test_kill_repeats_only_the_chunk_of_that_worker(method, tmp_path):
+def test_retry_repeats_only_the_chunk_of_that_worker(method, tmp_path):
     log = tmp_path / "log"
-    with mp.get_context(method).Pool(2) as pool:
+    with mp.get_context(method).Pool(2, retries=1) as pool:
         assert pool.map(partial(calls.log_and_die_once, log), range(9), 3) == list(range(9))
     assert "".join(sorted(log.read_text().split())) == "01233445678"
 
@@ -59,6 +59,7 @@ def test_random_kills_lose_and_corrupt_no_result():
             results = pool.imap(calls.echo, (item for item in items))
             assert pool.map_async(calls.echo, items, 3).get(TIMEOUT_S) == items
             assert [results.next(TIMEOUT_S) for _ in items] == items
+            assert pool.map(calls.echo, items, 7, return_exceptions=True) == items
     assert len(kills) >= 10
 
 
@@ -70,7 +71,7 @@ def test_stopped_idle_worker_delays_no_call():
 
 
 def test_death_is_noticed_while_a_grandchild_holds_the_sentinel(tmp_path):
-    with FORK.Pool(1, retries=0) as pool:
+    with FORK.Pool(1) as pool:
         with pytest.raises(dsm.WorkerLostError, match="status 7"):
             pool.apply_async(calls.die_and_leave_child, (tmp_path / "gate",)).get(TIMEOUT_S)
         os.kill(await_pid(tmp_path / "gate"), signal.SIGKILL)
@@ -81,8 +82,8 @@ def test_call_that_returns_in_two_processes_has_one_result():
         assert all(pool.apply(os.fork) for _ in range(5))
 
 
-def test_lost_call_is_a_broken_pool_error_but_the_executor_continues():
-    with FORK.ProcessPoolExecutor(1) as executor:
+def test_lost_call_is_a_broken_pool_error_but_an_executor_with_retries_continues():
+    with FORK.ProcessPoolExecutor(1, retries=1) as executor:
         with pytest.raises(BrokenProcessPool, match="SIGKILL"):
             executor.submit(signal.raise_signal, signal.SIGKILL).result(TIMEOUT_S)
         assert executor.submit(abs, -1).result(TIMEOUT_S) == 1
@@ -156,7 +157,7 @@ def test_failing_initializer_fails_the_calls_until_it_works(tmp_path, monkeypatc
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
 def test_timeout_applies_to_each_call_of_a_chunk(create):
-    with create(1, task_timeout=2.5, retries=0) as pool:
+    with create(1, task_timeout=2.5) as pool:
         assert len(list(pool.map(time.sleep, [0.1] * 28, chunksize=28))) == 28
         with pytest.raises(dsm.TaskTimeoutError):
             list(pool.map(time.sleep, [0, 1000], chunksize=2))
@@ -317,7 +318,7 @@ with mp.get_context("fork").Pool(1) as pool:
 
 @pytest.mark.parametrize("method", ["terminate", "kill"])
 def test_program_can_abort_an_executor_by_ending_its_workers(method):
-    with FORK.ProcessPoolExecutor(2) as executor:
+    with FORK.ProcessPoolExecutor(2, retries=1) as executor:
         futures = [executor.submit(time.sleep, TIMEOUT_S) for _ in range(8)]
         eventually(futures[0].running, "the first call is sent")
         processes = executor._processes.values()

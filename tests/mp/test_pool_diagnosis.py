@@ -24,20 +24,19 @@ KINDS = pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
 
 @KINDS
 def test_retry_is_logged_with_its_signal_function_and_items(create, tmp_path, caplog):
-    with create(2) as pool:
+    with create(2, retries=1) as pool:
         list(pool.map(partial(calls.log_and_die_once, tmp_path / "log"), range(9), chunksize=3))
     [message] = caplog.messages
     assert "log_and_die_once on item 4: it was ended by SIGKILL" in message
     assert "items 3 to 5 runs again" in message
-    assert ("replace_workers=False" in message) == (create != FORK.Pool)
     report = pool.report()
     assert (report.calls, report.chunks, report.deaths, report.retries) == (11, 3, 1, 1)
 
 
 def test_many_deaths_are_summed_up(caplog, monkeypatch):
     monkeypatch.setattr("dsm_native.mp.deaths.PERIOD_SECONDS", 1000)
-    with FORK.Pool(1) as pool, pytest.raises(dsm.WorkerLostError):
-        pool.map(os._exit, [3] * 8, 1)
+    with FORK.Pool(1) as pool:
+        pool.map(os._exit, [3] * 16, return_exceptions=True)
     assert len(caplog.messages) == 11
     assert "6 more workers died" in caplog.messages[-1]
 
@@ -58,7 +57,7 @@ def test_retirement_and_termination_are_no_deaths(caplog):
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_crash_names_the_item_and_shows_the_stack(method):
-    with mp.get_context(method).Pool(1, retries=0) as pool:
+    with mp.get_context(method).Pool(1) as pool:
         with pytest.raises(dsm.WorkerLostError, match=r"SIGSEGV.*at_seven on item 7") as caught:
             pool.map(troubled.crash_at_seven, range(10), 5)
         assert "ctypes.string_at(0)" in str(caught.value)
@@ -66,7 +65,7 @@ def test_crash_names_the_item_and_shows_the_stack(method):
 
 
 def test_crash_of_several_threads_at_once_shows_the_stack():
-    with mp.get_context("spawn").Pool(1, retries=0) as pool:
+    with mp.get_context("spawn").Pool(1) as pool:
         for _ in range(3):
             with pytest.raises(dsm.WorkerLostError, match="in crash_in_four_threads"):
                 pool.apply(troubled.crash_in_four_threads)
@@ -78,7 +77,7 @@ def test_timeout_names_the_item_and_shows_the_stack(create, monkeypatch):
     monkeypatch.setattr("dsm_native.mp.supervisor.ANSWER_SECONDS", TIMEOUT_S)
     expected = r"(?s)hang_at_seven on item 2\n.*sum\(range"
     with (
-        create(1, retries=0, task_timeout=2.5) as pool,
+        create(1, task_timeout=2.5) as pool,
         pytest.raises(dsm.TaskTimeoutError, match=expected),
     ):
         list(pool.map(troubled.hang_at_seven, [5, 6, 7, 8], chunksize=4))
@@ -115,7 +114,7 @@ def show(*_):
     print("in work" in pool.stacks(), flush=True)
     os.write(writer, b"!")
 signal.signal(signal.SIGUSR1, show)
-with mp.get_context("fork").Pool(1, prepare, retries=0) as pool:
+with mp.get_context("fork").Pool(1, prepare) as pool:
     try:
         pool.apply(work)
     except Exception as error:

@@ -5,8 +5,6 @@ import operator
 import os
 import queue
 import signal
-import subprocess
-import sys
 import threading
 import time
 import weakref
@@ -48,111 +46,6 @@ def apply_all(pool, **options):
     return [pool.apply_async(load, [number], **options) for number in range(COUNT)]
 
 
-UNREAD = """
-import sys, time
-from dsm_native import mp
-fork, held, size = mp.get_context("fork"), [], 1 << 20
-gate = fork.Event()
-with fork.{kind}(2, initializer=gate.wait) as pool:
-    for _ in range(50):
-        {call}
-    sys.setswitchinterval(0.005)
-    start = time.thread_time()
-    gate.set()
-    while not ({is_complete}):
-        pass
-    print(time.thread_time() - start)
-"""
-HOLDERS = {
-    "submit": ("held.append(pool.submit(bytes, size))", "held[-1].done()"),
-    "add_done_callback": (
-        "pool.submit(bytes, size).add_done_callback(lambda done: held.append(done.result()))",
-        "len(held) == 50",
-    ),
-    "apply_async": ("held.append(pool.apply_async(bytes, [size]))", "held[-1].ready()"),
-    "callback": ("pool.apply_async(bytes, [size], callback=held.append)", "len(held) == 50"),
-    "map_async": ("held.append(pool.map_async(bytes, [size]))", "held[-1].ready()"),
-}
-
-
-@pytest.mark.skipif("t" in sys.abiflags, reason="without the GIL, computing does not slow a pipe")
-@pytest.mark.parametrize("style", HOLDERS)
-def test_unread_results_arrive_slowly_but_completely_while_the_program_computes(style):
-    call, is_complete = HOLDERS[style]
-    kind = "ProcessPoolExecutor" if "submit" in call else "Pool"
-    source = UNREAD.format(kind=kind, call=call, is_complete=is_complete)
-    run = partial(subprocess.check_output, [sys.executable, "-c", source], timeout=TIMEOUT_S)
-    # The pace takes about seven switches for each MiB beyond the allowance, or 0.7 s in all. Load
-    # can lower that CPU time. Without a pace it stays below 0.1 s, so repeating hides no fault.
-    eventually(lambda: float(run()) > 0.2, "the program computes while the results are delayed")
-
-
-# A busy thread makes the pace far slower than the copies.
-AWAITED = """
-import sys, threading, time
-from concurrent.futures import as_completed, wait
-from dsm_native import mp
-def compute():
-    while not finished: pass
-    print(time.thread_time())
-def retain_half(future): held.append(len(held) % 2 or future.result())
-sys.setswitchinterval(0.005)
-def retain_copy(future): held.append(future.result()[1:])
-held, finished = [], False
-with mp.get_context("fork").ProcessPoolExecutor(2) as executor:
-    pending = [executor.submit(bytes, 16 << 20) for _ in range(16)]
-    threading.Thread(target=compute).start()
-    {}
-finished = True
-"""
-WAITS = {
-    "result": "[future.result() for future in pending]",
-    "last result": "pending[-1].result()",
-    "wait": "wait(pending)",
-    "as_completed": "list(as_completed(pending))",
-    "shutdown": "while pending: pending.pop(0).add_done_callback(retain_half)",
-}
-
-
-def check_unpaced(statements):
-    command = [sys.executable, "-c", AWAITED.format("\n    ".join(statements))]
-    run = partial(subprocess.check_output, command, timeout=TIMEOUT_S)
-    eventually(lambda: float(run()) < 2, "the results arrive much sooner than the pace allows")
-
-
-@pytest.mark.parametrize("style", WAITS)
-def test_wait_for_futures_lifts_the_pace(style):
-    check_unpaced([WAITS[style]])
-
-
-def test_copies_that_callbacks_retain_are_not_paced():
-    register = "while pending: pending.pop(0).add_done_callback(retain_copy)"
-    check_unpaced([register, "while len(held) < 16: time.sleep(0.01)"])
-
-
-PAGES = {
-    "dict": "{'key': 1, 'body': 'x' * size}",
-    "object": "types.SimpleNamespace(body='\\u4e16' * (size // 3))",
-    "rows": "[(row, bytes(size // 200)) for row in range(200)]",
-}
-
-
-@pytest.mark.parametrize("page", PAGES)
-def test_long_strings_within_the_allowance_are_not_paced(page):
-    source = f"""
-import time, types
-from dsm_native import mp
-def render(size): return {PAGES[page]}
-with mp.get_context("fork").ProcessPoolExecutor(2) as executor:
-    pending = [executor.submit(render, 2 << 20) for _ in range(14)]
-    start = time.thread_time()
-    while not pending[-1].done(): pass
-    print(time.thread_time() - start)
-"""
-    run = partial(subprocess.check_output, [sys.executable, "-c", source], timeout=TIMEOUT_S)
-    eventually(lambda: float(run()) < 0.5, "the results arrive sooner than the pace allows")
-
-
 @pytest.fixture
 def gates():
     GATES[:] = FORK.Event(), FORK.Event()
@@ -165,62 +58,21 @@ def wait_at_gate(number):
     return bytes(20_000)
 
 
-@pytest.mark.parametrize("chunks", [1, 32])
-def test_backlog_does_not_grow_after_a_late_read(gates, chunks):
+def test_unread_results_of_an_iterator_arrive_no_faster_than_through_a_pipe():
     size = 40 << 20
     with FORK.Pool(1) as pool:
-        pool.apply_async(wait_at_gate, [0])  # the count restarts in an idle pool
-        first = [pool.apply_async(bytes, [size]) for _ in range(2)]
-        pool.apply_async(wait_at_gate, [1])
-        later = [pool.map_async(bytes, [size // chunks] * chunks, 1) for _ in range(2)]
-        gates[0].set()
-        eventually(first[-1].ready, "the first results arrive")
-        start = time.monotonic()
-        first[0].get()
-        gates[1].set()
-        eventually(later[-1].ready, "all results arrive")
-        assert time.monotonic() - start > size / 200e6
+        start, stream = time.monotonic(), pool.imap(bytes, [size] * 3)
+        eventually(lambda: stream._index == 3, "all results arrive")
+        assert time.monotonic() - start > 2 * size / 250e6
 
 
-def load_record(size):
-    return {"rows": [("x" * size, 1.5)], "name": "first"}
-
-
-@pytest.mark.parametrize("create", [bytes, partial(np.ones, dtype="u1"), load_record])
-def test_join_does_not_grow_the_backlog_after_a_stored_result_is_freed_late(gates, create):
-    size, stored = 40 << 20, []
-    with FORK.Pool(1) as pool:
-        store = partial(pool.apply_async, create, [size], callback=stored.append)
-        pool.apply_async(wait_at_gate, [0])
-        store(), store()
-        pool.apply_async(wait_at_gate, [1])
-        store(), store(), store()
-        gates[0].set()
-        eventually(lambda: len(stored) == 2, "the first results arrive")
-        start = time.monotonic()
-        del stored[0]
-        gates[1].set()
-        pool.close()
-        pool.join()
-        assert time.monotonic() - start > size / 200e6
-    assert len(stored) == 4
-
-
-def load_after_gate(number):
-    if number == 2:
-        GATES[0].wait()
-    return bytes(40 << 20)
-
-
-def test_backlog_of_an_iterator_is_held_longer_after_a_late_read(gates):
-    with FORK.Pool(1) as pool:
-        stream = pool.imap(load_after_gate, range(4))
-        eventually(lambda: stream._index == 2, "the first results arrive")
-        start = time.monotonic()
-        next(stream)
-        gates[0].set()
-        eventually(lambda: stream._index == 4, "all results arrive")
-        assert time.monotonic() - start > 0.45
+def test_executors_map_is_paced_like_an_iterator():
+    size = 40 << 20
+    with FORK.ProcessPoolExecutor(1) as executor:
+        start, results = time.monotonic(), executor.map(bytes, [size] * 3)
+        eventually(lambda: not executor._pending_work_items, "all results arrive")
+        assert time.monotonic() - start > 2 * size / 250e6
+        assert [*map(len, results)] == [size] * 3
 
 
 def load_and_open_gate(number):
@@ -265,7 +117,7 @@ def load_after_one_death(size, number, folder):
 
 def test_mixed_sizes_arrive_once_and_intact_beside_killed_workers(tmp_path):
     expected, arrays = [*enumerate([SIZE, 10, 100_000] * COUNT)], []
-    with FORK.Pool(3, maxtasksperchild=5) as pool:
+    with FORK.Pool(3, maxtasksperchild=5, retries=1) as pool:
         for number, size in expected:
             pool.apply_async(load_after_one_death, [size, number, tmp_path], callback=arrays.append)
         eventually(lambda: len(arrays) >= len(expected), "all results arrive")

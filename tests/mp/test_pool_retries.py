@@ -19,21 +19,48 @@ FORK = mp.get_context("fork")
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_any_death_breaks_an_executor_without_replacements(is_busy):
-    with FORK.ProcessPoolExecutor(2, replace_workers=False) as executor:
+def test_any_death_breaks_an_executor_without_retries(is_busy):
+    with FORK.ProcessPoolExecutor(2) as executor:
         pid = executor.submit(os.getpid).result()
         futures = [executor.submit(time.sleep, 1000) for _ in range(9 * is_busy)]
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: executor._broken, "the executor breaks")
         with pytest.raises(BrokenProcessPool, match="SIGKILL"):
             executor.submit(int)
-    assert all(type(future.exception()) is BrokenProcessPool for future in futures)
+    assert all(isinstance(future.exception(), BrokenProcessPool) for future in futures)
     assert (executor.report().deaths, executor.report().retries) == (1, 0)
 
 
-def test_retired_worker_does_not_break_an_executor_without_replacements():
-    with mp.ProcessPoolExecutor(1, max_tasks_per_child=1, replace_workers=False) as executor:
+def test_retired_worker_does_not_break_an_executor_without_retries():
+    with mp.ProcessPoolExecutor(1, max_tasks_per_child=1) as executor:
         assert list(executor.map(abs, [-1, -2])) == [1, 2]
+
+
+def take_lock_and_die(_, lock=FORK.Lock()):  # noqa: B008 - forked workers inherit it
+    lock.acquire()
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_executor_breaks_when_a_worker_dies_with_a_lock():
+    with (
+        FORK.ProcessPoolExecutor(2) as executor,
+        pytest.raises(BrokenProcessPool, match=r"take_lock_and_die.*SIGKILL.*retries="),
+    ):
+        list(executor.map(take_lock_and_die, range(4), timeout=TIMEOUT_S))
+
+
+def test_results_that_precede_a_death_are_delivered():
+    with FORK.ProcessPoolExecutor(1) as executor:
+        results = executor.map(troubled.crash_at_seven, range(8))
+        assert [next(results) for _ in range(7)] == [None] * 7
+        with pytest.raises(BrokenProcessPool, match=r"(?s)item 7.*SIGSEGV.*string_at"):
+            next(results)
+
+
+def test_timeout_does_not_break_an_executor():
+    with FORK.ProcessPoolExecutor(1, task_timeout=0.2) as executor:
+        error = executor.submit(time.sleep, 1000).exception(TIMEOUT_S)
+        assert (type(error), executor._broken) == (dsm.TaskTimeoutError, False)
 
 
 def limit_sleep(monkeypatch, seconds):
@@ -41,11 +68,10 @@ def limit_sleep(monkeypatch, seconds):
         monkeypatch.setattr(f"dsm_native.mp.supervisor.{name}", value)
 
 
-@pytest.mark.parametrize("retries", [0, 1])
-def test_shutdown_ends_although_a_replacement_never_becomes_ready(retries, tmp_path, monkeypatch):
-    limit_sleep(monkeypatch, 0 if retries else 1000)
+def test_shutdown_ends_although_a_replacement_never_becomes_ready(tmp_path, monkeypatch):
+    limit_sleep(monkeypatch, 0)
     setup = troubled.start_only_once, [tmp_path / "marker"]
-    with FORK.ProcessPoolExecutor(1, None, *setup, retries=retries) as executor:
+    with FORK.ProcessPoolExecutor(1, None, *setup, retries=1) as executor:
         future = executor.submit(os._exit, 1)
         eventually(lambda: "time.sleep(1000)" in executor.stacks(), "the replacement waits")
     assert isinstance(future.exception(), BrokenProcessPool)
@@ -58,7 +84,7 @@ def plan_starts(*steps, context=FORK):
 def test_shutdown_ends_if_a_replacement_took_the_resource_of_a_later_worker(tmp_path):
     context = mp.get_context("spawn")
     setup = plan_starts("work", "work", "block", context=context)
-    with context.ProcessPoolExecutor(2, None, *setup) as executor:
+    with context.ProcessPoolExecutor(2, None, *setup, retries=1) as executor:
         executor.submit(troubled.die_once, tmp_path / "marker", int).result()
         executor.submit(calls.block, gate := tmp_path / "gate")
         future = executor.submit(int)
@@ -69,14 +95,14 @@ def test_shutdown_ends_if_a_replacement_took_the_resource_of_a_later_worker(tmp_
 
 def test_shutdown_waits_for_a_busy_replacement_that_a_call_needs(tmp_path, monkeypatch):
     limit_sleep(monkeypatch, 0.1)
-    with FORK.ProcessPoolExecutor(1, None, *plan_starts("work", "compute")) as executor:
+    with FORK.ProcessPoolExecutor(1, None, *plan_starts("work", "compute"), retries=1) as executor:
         future = executor.submit(troubled.die_once, tmp_path / "marker", int)
     assert future.result() == 0
 
 
 def test_shutdown_without_waiting_fails_no_call_of_a_slow_replacement(tmp_path, monkeypatch):
     limit_sleep(monkeypatch, 0)
-    with FORK.ProcessPoolExecutor(1, None, *plan_starts("work", "connect")) as executor:
+    with FORK.ProcessPoolExecutor(1, None, *plan_starts("work", "connect"), retries=1) as executor:
         future = executor.submit(troubled.die_once, tmp_path / "marker", int)
         executor.shutdown(wait=False)
         assert future.result() == 0
@@ -84,7 +110,7 @@ def test_shutdown_without_waiting_fails_no_call_of_a_slow_replacement(tmp_path, 
 
 def test_shutdown_waits_for_a_slow_first_start_although_another_worker_died(monkeypatch):
     limit_sleep(monkeypatch, 0)
-    with FORK.ProcessPoolExecutor(2, None, *plan_starts("die", "connect")) as executor:
+    with FORK.ProcessPoolExecutor(2, None, *plan_starts("die", "connect"), retries=1) as executor:
         future = executor.submit(int)
     assert future.result() == 0
 
@@ -93,7 +119,7 @@ def test_shutdown_waits_for_the_successor_of_a_retired_replacement(tmp_path, mon
     limit_sleep(monkeypatch, 0)
     context = mp.get_context("spawn")
     setup = plan_starts("work", "work", "connect", context=context)
-    with context.ProcessPoolExecutor(1, None, *setup, max_tasks_per_child=1) as executor:
+    with context.ProcessPoolExecutor(1, None, *setup, max_tasks_per_child=1, retries=1) as executor:
         executor.submit(troubled.die_once, tmp_path / "marker", int).result()
         future = executor.submit(int)
     assert future.result() == 0
@@ -101,7 +127,7 @@ def test_shutdown_waits_for_the_successor_of_a_retired_replacement(tmp_path, mon
 
 def test_shutdown_ends_although_a_replacement_polls_for_its_resource(monkeypatch):
     limit_sleep(monkeypatch, 0.5)
-    with FORK.ProcessPoolExecutor(1, None, *plan_starts("work", "poll")) as executor:
+    with FORK.ProcessPoolExecutor(1, None, *plan_starts("work", "poll"), retries=1) as executor:
         future = executor.submit(os._exit, 1)
     assert "still starting" in str(future.exception())
 
@@ -110,7 +136,7 @@ def test_shutdown_ends_although_a_replacement_polls_for_its_resource(monkeypatch
 def test_shutdown_ends_after_a_death_in_the_initializer(healthy, monkeypatch):
     limit_sleep(monkeypatch, 0)
     setup = plan_starts(*["work"] * healthy, "die", "block")
-    with FORK.ProcessPoolExecutor(healthy + 1, None, *setup) as executor:
+    with FORK.ProcessPoolExecutor(healthy + 1, None, *setup, retries=1) as executor:
         future = executor.submit(int)
         eventually(lambda: "time.sleep(1000)" in executor.stacks(), "the replacement waits")
     assert isinstance(future.exception(), type(None) if healthy else BrokenProcessPool)
@@ -130,7 +156,7 @@ def test_join_ends_if_one_replacement_blocks_and_the_other_keeps_dying(monkeypat
 
 @pytest.mark.parametrize("handler", [signal.SIG_DFL, lambda *_: sys.exit(), lambda *_: os._exit(1)])
 def test_ctrl_c_causes_no_retry_with_any_handler(handler, tmp_path):
-    with FORK.Pool(1, signal.signal, (signal.SIGINT, handler)) as pool:
+    with FORK.Pool(1, signal.signal, (signal.SIGINT, handler), retries=1) as pool:
         with pytest.raises(dsm.WorkerLostError, match="Ctrl-C"):
             pool.apply(troubled.log_and_interrupt, [tmp_path / "log"])
         assert pool.apply(troubled.die_once, (tmp_path / "marker", int)) == 0
@@ -172,14 +198,14 @@ def test_arguments_live_until_their_call_ends(tmp_path):
 @pytest.mark.parametrize("size", [1, 40_000])
 def test_call_with_a_connection_can_be_retried(size, tmp_path):
     reader, writer = mp.Pipe(False)
-    with reader, writer, FORK.Pool(1) as pool:
+    with reader, writer, FORK.Pool(1, retries=1) as pool:
         pool.apply(troubled.die_once, (tmp_path / "marker", writer.send, "x" * size))
         assert reader.recv() == "x" * size
     mp.resource_sharer.stop()
 
 
 def test_retry_gets_the_arguments_of_the_first_attempt(tmp_path):
-    with FORK.Pool(1) as pool:
+    with FORK.Pool(1, retries=1) as pool:
         result = pool.apply_async(troubled.die_once, (tmp_path / "marker", len, items := [1]))
         items.append(2)
         assert result.get(TIMEOUT_S) == 1
@@ -199,7 +225,7 @@ def test_death_without_free_descriptors_gives_an_error_and_the_pool_recovers(kin
     ended = run(f"""
 import os, resource, dsm_native.mp as mp
 limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-with mp.get_context("fork").{kind}(1) as pool:
+with mp.get_context("fork").{kind}(1, retries=1) as pool:
     list(pool.map(abs, [1]))
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
     try:

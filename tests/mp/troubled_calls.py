@@ -110,7 +110,7 @@ def compute(seconds):
 
 def leave_descriptors(count):
     limit = len(os.listdir("/proc/self/fd")) + count
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(limit, 0),) * 2)
 
 
 def close_descriptor(duplicate):

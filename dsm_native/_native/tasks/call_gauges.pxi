@@ -17,13 +17,6 @@ cdef extern from "os/os_worker_signals.h" nogil:
 cdef extern from "<time.h>" nogil:
     int clock_getcpuclockid(pid_t pid, clockid_t *clock)
 
-cdef extern from "Python.h":
-    ctypedef struct ThreadState "PyThreadState":
-        void *prev  # the next newer thread
-        void *datastack_chunk  # NULL until the thread runs Python code
-        unsigned long native_thread_id
-    ThreadState *get_thread_state "PyThreadState_Get"()
-
 cdef enum:
     ABSENT, STARTING, WAITING, LOADING, RUNNING, REPLYING, PHASE_COUNT
 
@@ -31,7 +24,7 @@ cdef tuple PHASE_NAMES = ("absent", "starting", "waiting", "loading", "running",
 
 cdef struct Gauge:
     uint64_t slowest_serial, slowest_ns  # the owner reads this cache line for each outcome
-    uint64_t main_thread                 # the address of its `ThreadState` in the worker
+    uint64_t has_quit                    # a call has raised SystemExit, or a similar exception
     uint64_t padding[11]
     uint64_t phase, since_ns
     uint64_t calls, calls_before_chunk   # of the function, including the running one
@@ -62,6 +55,8 @@ cdef object open_stack_report(Gauge *gauge):
 
 cdef object name_function(object function):
     # It runs no code of the program, and shows no arguments.
+    if isinstance(function, BaseParcel):
+        function = (<BaseParcel>function).function
     while type(function) is partial or type(function) is MethodType:
         function = function.func if type(function) is partial else function.__func__
     kind = type(function)
@@ -90,7 +85,7 @@ cdef class WorkerGauge:
         """Prepare for a new process."""
         self.stacks.clear()
         self.gauge.earlier_cpu_ns += self.gauge.cpu_ns
-        self.gauge.cpu_ns = 0
+        self.gauge.cpu_ns = self.gauge.has_quit = 0
         enter_phase(self.gauge, STARTING)
 
     def record_cpu_time(self, int pid):
@@ -127,26 +122,11 @@ cdef class WorkerGauge:
         return (self.gauge.earlier_cpu_ns + self.gauge.cpu_ns) / 1e9
 
     @property
+    def has_quit(self):
+        """Whether a call has ended the process with an exception such as SystemExit."""
+        return self.gauge.has_quit != 0
+
+    @property
     def is_interrupted(self):
         """Whether Ctrl-C has reached the current call or wait."""
         return dsm_load_acquire_u32(&self.gauge.signals.is_interrupted) != 0
-
-    def list_python_threads(self, int memory):
-        """Return the ids of the threads that run Python code, given the worker's /proc/PID/mem.
-
-        The kernel cannot distinguish them from native threads, and a signal would disturb the
-        worker. A thread that exits meanwhile can cause an OSError or an incomplete result.
-        """
-        cdef ThreadState state
-        cdef int64_t address = self.gauge.main_thread
-        threads, visited = set(), {0}
-        while address not in visited:
-            visited.add(address)
-            data = os.pread(memory, sizeof(state), address)
-            if <size_t>len(data) != sizeof(state):
-                raise ProcessLookupError("cannot list a worker's threads: one has exited")
-            memcpy(&state, PyBytes_AS_STRING(data), sizeof(state))
-            if state.datastack_chunk:
-                threads.add(state.native_thread_id)
-            address = <int64_t>state.prev
-        return threads

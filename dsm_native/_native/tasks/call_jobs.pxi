@@ -25,9 +25,9 @@ cdef class Job:
     cdef object function, items
     cdef object failure           # an error that replaces the remaining calls
     cdef list waiters             # a held lock for each thread that waits without receiving
-    cdef Claim claim              # of the latest result, until it is stored or read
-    cdef int64_t unclaimed        # the memory of the results that the program cannot reach yet
-    cdef int64_t unclaimed_size   # their encoded size
+    cdef Claim claim              # of the latest results, until they are stored or read
+    cdef object advance           # takes each number of finished items in the reading thread
+    cdef Py_ssize_t finished, reported  # the items with an outcome, and those passed to `advance`
     cdef int pace
     cdef int sleepers             # the threads that wait for an outcome
     cdef uint64_t place           # among all jobs of its pool, from 1
@@ -39,6 +39,7 @@ cdef class Job:
     cdef bint is_lazy             # only the feeder may iterate
     cdef bint has_callbacks       # only the collector may deliver
     cdef bint is_iterated         # an iterator yields the results
+    cdef bint returns_errors      # each item has its own outcome, which `accept` gets by position
     cdef bint is_exhausted, is_complete
 
     cdef int set_items(self, int mode, function, items, Py_ssize_t chunksize) except -1:
@@ -77,19 +78,38 @@ cdef class Job:
         return self.is_complete
 
     cdef bint is_awaited(self, Py_ssize_t index) except -1:
-        # Whether a thread is known to be blocked until this call has an outcome.
+        # Whether the program needs the outcome of this call, or of this item, before any other.
         return self.sleepers > 0
 
     cdef bint counts_result(self, uint64_t size) noexcept:
         return self.pace == PACE_ALL or (self.pace == PACE_LARGE and size > SMALL_RESULT_BYTES)
 
-    cdef bint exposes_result(self) except -1:
-        # Whether the program can reach the result that is accepted next.
+    cdef bint needs_reader(self) except -1:
+        return self.has_outcome() or (self.advance is not None and self.reported < self.finished)
+
+    cdef bint await_outcome(self, object timeout) except -1:
+        # Returns whether the job has an outcome. It reports the progress meanwhile.
+        if self.advance is None:
+            return self.owner.wait(self, timeout)
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while not self.has_outcome():
+            if not self.owner.wait(self, None if timeout is None else deadline - time.monotonic()):
+                return False
+            self.report_progress()
         return True
 
-    cdef bint calls_back(self) except -1:
-        # Whether a callback of the program, or an event loop, gets the result.
-        return False
+    cdef int report_progress(self) except -1:
+        cdef Py_ssize_t steps
+        if self.advance is not None and self.owner is not None:
+            with cython.critical_section(self.owner):
+                steps, self.reported = self.finished - self.reported, self.finished
+            if steps:
+                self.advance(steps)
+        return 0
+
+    def _follow(self, advance):
+        # Has each read pass the number of newly finished items to that function.
+        self.advance = advance
 
 
 cdef class CallJob(Job):
@@ -108,9 +128,6 @@ cdef class CallJob(Job):
         self._pool, self.callback, self.error_callback = pool, callback, error_callback
         self.has_callbacks = callback is not None or error_callback is not None
         return 0
-
-    cdef bint calls_back(self) except -1:
-        return self.callback is not None
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         self._success, self._value = success, value
@@ -133,8 +150,9 @@ cdef class CallJob(Job):
 
     def get(self, timeout=None):
         """Return the result or raise the call's exception. Wait at most `timeout` seconds."""
-        if not self.is_complete and not self.owner.wait(self, timeout):
+        if not self.is_complete and not self.await_outcome(timeout):
             raise multiprocessing.TimeoutError
+        self.report_progress()
         if self.claim is not None:
             with cython.critical_section(self.owner):
                 claim, self.claim = self.claim, None
@@ -147,33 +165,35 @@ cdef class CallJob(Job):
 cdef class MapJob(CallJob):
     """Chunks whose results form one list. The first error to arrive replaces that list."""
 
-    cdef readonly Py_ssize_t _number_left
+    cdef Py_ssize_t chunk_count
 
     def __init__(self, pool, int mode, function, items, Py_ssize_t chunksize, callback,
-                 error_callback):
+                 error_callback, bint returns_errors):
         cdef Py_ssize_t length = len(items)
         self._success, self._value = True, [None] * length
         if chunksize <= 0 or length == 0:
             self.is_complete = True
             return
-        self._number_left = (length - 1) // chunksize + 1
-        self.pace = PACE_ALL
+        self.chunk_count = (length - 1) // chunksize + 1
+        self.pace, self.returns_errors = PACE_ALL, returns_errors
         self.set_items(mode, function, items, chunksize)
         self.set_callbacks(pool, callback, error_callback)
 
-    cdef bint exposes_result(self) except -1:
-        return self._number_left == 1
+    @property
+    def _number_left(self):
+        return self.chunk_count - self.accepted
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
-        self._number_left -= 1
-        if self._success and success:
+        if self._success and success and self.returns_errors:
+            self._value[index:index + 1] = value,
+        elif self._success and success:
             self._value[index * self._chunksize:(index + 1) * self._chunksize] = value
         elif self._success:
             self._success, self._value = False, value
         return 0
 
     cdef int complete(self) except -1:
-        if self._success and self._number_left > 0:  # the standard pool waits forever
+        if self._success and self.accepted < self.chunk_count:  # the standard pool waits forever
             self._success, self._value = False, ValueError(
                 "cannot complete the map: its iterable has fewer items than len() reports; "
                 "pass a list"
@@ -185,13 +205,14 @@ cdef class StreamJob(Job):
     """Calls whose outcomes are read one by one, as from `multiprocessing.pool.IMapIterator`."""
 
     cdef dict outcomes  # by their position in the stream
-    cdef Py_ssize_t position, contiguous
+    cdef Py_ssize_t position, contiguous, stored
     cdef Py_ssize_t bound    # the most chunks that are sent and unread, or 0
     cdef object feeder_lock  # held while the feeder of a bounded stream sleeps
     cdef bint is_ordered, is_abandoned
 
     def __init__(self, pool, function, items, Py_ssize_t chunksize, bint is_ordered,
-                 Py_ssize_t bound):
+                 Py_ssize_t bound, bint returns_errors):
+        self.returns_errors = returns_errors
         self._pool, self.outcomes, self.is_ordered, self.bound = pool, {}, is_ordered, bound
         self.set_items(MODE_CALL if chunksize == 1 else MODE_MAP, function, items, chunksize)
         self.pace, self.is_iterated = PACE_NONE if bound else PACE_ALL, True
@@ -210,7 +231,7 @@ cdef class StreamJob(Job):
 
     def _abandon(self):
         # Ends the input of a bounded stream whose reader has left it halfway.
-        if self.position and self.owner.is_original[0]:
+        if self.bound and self.position and self.owner.is_original[0]:
             with cython.critical_section(self.owner):
                 self.is_abandoned = True
                 self.wake_feeder()
@@ -227,7 +248,8 @@ cdef class StreamJob(Job):
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         outcome, self.claim = (success, value, self.claim), None
         with cython.critical_section(self.owner):
-            self.outcomes[index if self.is_ordered else self.accepted] = outcome
+            self.outcomes[index if self.is_ordered else self.stored] = outcome
+            self.stored += 1
         return 0
 
     cdef bint has_outcome(self) except -1:
@@ -235,21 +257,23 @@ cdef class StreamJob(Job):
             return self.is_complete or self.position in self.outcomes
 
     cdef bint is_awaited(self, Py_ssize_t index) except -1:
-        if not self.sleepers or (self.is_ordered and index != self.position):
-            return False
-        return self.position not in self.outcomes
+        return index == self.position if self.is_ordered else not self.outcomes
+
+    cdef Py_ssize_t count_unread_chunks(self) noexcept:
+        return self.sent - self.position // (self._chunksize if self.returns_errors else 1)
 
     cdef object read(self, timeout):
         while True:
+            self.report_progress()
             with cython.critical_section(self.owner):
                 outcome = self.outcomes.pop(self.position, None)
                 if outcome is not None:
                     self.position += 1
                     self.wake_feeder()
                     break
-                if self.is_complete:
+                if self.is_complete and (self.advance is None or self.reported == self.finished):
                     raise StopIteration
-            if not self.owner.wait(self, timeout):
+            if not self.await_outcome(timeout):
                 raise multiprocessing.TimeoutError
         success, value, _ = <tuple>outcome
         if success:
@@ -316,18 +340,24 @@ cdef class RelayJob(Job):
         return 0
 
 
-cdef bint has_sleeper(object condition) except -1:
-    return bool(getattr(condition, "_waiters", None))
+@cython.final
+cdef class Cursor:
+    """The first item of the chunk that the iterator of an executor's map needs next."""
+
+    cdef public Py_ssize_t position
 
 
 cdef class FutureJob(Job):
     """One call whose outcome goes to a future, which can be canceled until the call is sent."""
 
     cdef readonly object future
+    cdef Cursor cursor
+    cdef Py_ssize_t first_item
 
     def __init__(self, future, int mode, function, args, kwargs, Py_ssize_t first_item=-1,
-                 bint is_bounded=False):
+                 bint is_bounded=False, Cursor cursor=None):
         self.future, self.has_callbacks = future, True
+        self.cursor, self.first_item = cursor, first_item
         self.next_item, self.pace = first_item, PACE_NONE if is_bounded else PACE_LARGE
         self.is_iterated = first_item >= 0
         self.only_call = mode, function, args, kwargs
@@ -336,18 +366,8 @@ cdef class FutureJob(Job):
         call = Job.next_call(self)
         return call if call is not None and self.future.set_running_or_notify_cancel() else None
 
-    cdef bint calls_back(self) except -1:
-        return bool(getattr(self.future, "_done_callbacks", True))
-
-    cdef bint has_reader(self) except -1:
-        return bool(getattr(self.future, "_waiters", None)) or self.blocks_thread()
-
-    cdef bint blocks_thread(self) except -1:
-        # A standard future has no public way to report `result`, `wait` or `as_completed`.
-        for waiter in tuple(getattr(self.future, "_waiters", ())):
-            if has_sleeper(getattr(getattr(waiter, "event", None), "_cond", None)):
-                return True
-        return has_sleeper(getattr(self.future, "_condition", None))
+    cdef bint is_awaited(self, Py_ssize_t index) except -1:
+        return self.cursor is not None and self.cursor.position == self.first_item
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         if self.claim is not None:  # a future holds its result even after it was read

@@ -5,6 +5,11 @@
 #   `unposted`     it has a slot, but the ring may be full     the ring
 #   the ring       it is queued or running                     `arrivals`, or `unposted` for a retry
 #   `arrivals`     its outcome is in private memory            its job
+#   only its slot  it is suspended                             `unposted`, or `arrivals` on an error
+#
+# If a job returns its errors, its calls are isolated: each item has its own outcome. All but the
+# last arrive as pieces. A call is suspended if its remaining items need a new message, as after a
+# death. A piece then names it, and the thread that delivers this piece resumes it.
 #
 # One thread at a time sends, and one receives. A thread of the program takes these roles if they
 # are free, which saves two thread switches for each call. Two background threads do the rest. The
@@ -38,7 +43,7 @@ cdef inline int free_dropped_objects() except -1:
 @cython.internal
 cdef class PendingCall:
     cdef Job job
-    cdef Py_ssize_t index  # in its job, or -1 for the notice that the job has no more calls
+    cdef Py_ssize_t index  # in its job, or -1 for a notice without an outcome
     cdef tuple request     # keeps the arguments alive until the outcome is delivered
     cdef object function
     cdef Py_ssize_t first_item, item_count
@@ -51,15 +56,24 @@ cdef class PendingCall:
     cdef uint64_t slowest_ns  # its running time, if no call so far took longer
     cdef uint32_t slot
     cdef int losses
-    cdef bint success
+    cdef Py_ssize_t settled     # the items of an isolated call that have arrived as pieces
+    cdef PendingCall suspended  # the call that the receiver of this piece must resume
+    cdef uint8_t kind           # of the record that has brought its outcome, or 0
+    cdef bint success, is_isolated, is_piece, is_suspended
+    cdef bint is_split          # a message of several items has failed, so each gets its own
+    cdef bint blames_item       # the error is not one of the whole job
+
+    cdef Py_ssize_t find_next_key(self) noexcept:
+        # Returns the index under which the job accepts the next outcome.
+        return self.first_item + self.settled if self.job.returns_errors else self.index
+
+    cdef PendingCall create_piece(self):
+        cdef PendingCall piece = PendingCall.__new__(PendingCall)
+        piece.job, piece.index, piece.is_piece = self.job, -1, True
+        return piece
 
     cdef tuple describe(self):
         return name_function(self.function), self.first_item, self.item_count
-
-
-cdef bint names_descriptor(bytes stream) except -1:
-    # The sender holds a descriptor for such a message, which only one reader can fetch.
-    return b"multiprocessing.resource_sharer" in stream
 
 
 cdef bytes stream_of(object message):
@@ -102,18 +116,13 @@ cdef class OwnerEnd(QueueEnd):
     cdef readonly tuple slowest  # as `find_call` describes it
     cdef readonly bint is_closed
     cdef public bint has_greenlets  # the threads are greenlets, so only the collector receives
+    cdef public object dump_refused  # replaces `dump_call` if pickle finds no name for an object
     cdef object errors
     cdef list result_spools, calls, free_slots, bounded_streams
     cdef object backlog, unposted, arrivals
     cdef PendingCall unencoded
     cdef Pacer pacer
-    cdef list watched             # the claims that have a witness. Only the collector uses them
-    cdef uint64_t sweep_ns        # the earliest time of their next check
-    cdef uint64_t latest_request  # the place of the last job that does not continue a map
     cdef uint64_t awaited_place   # of the job for which a thread has last started to wait, or 0
-    cdef uint64_t delayed_place   # of the future that was last delayed, or 0 in a `Pool`
-    cdef uint64_t search_ns       # until this time, `awaits_later` counts as current
-    cdef bint awaits_later        # a thread waits for a future after the delayed one
     cdef object feeder_lock
     cdef unsigned long sender, receiver  # the threads that have these roles, or 0
     cdef unsigned long feeder, collector
@@ -133,7 +142,7 @@ cdef class OwnerEnd(QueueEnd):
         self.retries, self.pid = retries, getpid()
         self.jobs, self.calls, self.free_slots = {}, [None] * slots, list(range(slots))
         self.backlog, self.unposted, self.arrivals = deque(), deque(), deque()
-        self.bounded_streams, self.watched, self.pacer = [], [], Pacer.__new__(Pacer)
+        self.bounded_streams, self.pacer = [], Pacer.__new__(Pacer)
         self.feeder_lock = threading.Lock()
         self.feeder_lock.acquire()
 
@@ -169,8 +178,6 @@ cdef class OwnerEnd(QueueEnd):
     cdef int register(self, Job job) except -1:
         self.submitted += 1
         job.place = self.submitted
-        if job.next_item <= 0:
-            self.latest_request = job.place
         job.number = self.single_calls
         self.single_calls += job.next_item < 0
         job.owner, job._job = self, next(job_counter)
@@ -261,15 +268,27 @@ cdef class OwnerEnd(QueueEnd):
         cdef int mode = call.request[0]
         call.index, call.function, call.first_item = job.sent, call.request[1], job.next_item
         call.item_count = 1 if mode == MODE_CALL or mode == MODE_FAIL else len(call.request[2])
+        call.is_isolated = job.returns_errors and mode != MODE_FAIL
         job.sent += 1
         job.next_item += call.item_count
         return True
 
+    cdef tuple dump(self, PendingCall call):
+        # Returns the results of `convert`.
+        request = call.request
+        if call.is_split:
+            request = request[0], request[1], request[2][:1], None
+        if isinstance(request[1], BaseParcel):
+            encoded, error, interruption = convert(request[1].dump, request)
+        else:
+            encoded, error, interruption = convert(dump_call, request)
+            if isinstance(error, (PicklingError, AttributeError)) and self.dump_refused is not None:
+                encoded, error, interruption = convert(self.dump_refused, request)
+        return encoded, None if error is None else self.errors.for_unsent_call(error), interruption
+
     cdef int encode(self, PendingCall call) except -1:
         request = call.request  # this reference delays finalizers until the step is complete
-        message, error, interruption = convert(dump_call, request)
-        if error is not None:
-            error = self.errors.for_unsent_call(error)
+        message, error, interruption = self.dump(call)
         with cython.critical_section(self):
             if self.unencoded is call and not self.is_stopped:
                 self.unencoded = None
@@ -280,20 +299,33 @@ cdef class OwnerEnd(QueueEnd):
 
     cdef int enqueue(self, PendingCall call, tuple encoded, object error) except -1:
         # The caller is in the critical section, has a free slot, and refers to the request.
-        if error is not None or call.job.failure is not None:
-            return self.fail(call, call.job.failure if error is None else error)
+        call.slot = self.free_slots.pop()
+        self.calls[call.slot] = call
+        return self.launch(call, encoded, error)
+
+    cdef int launch(self, PendingCall call, tuple encoded, object error) except -1:
+        # Posts a new message for a call that has a slot. The caller is in the critical section.
+        if call.job.failure is not None:
+            self.vacate(call)
+            return self.fail(call, call.job.failure)
+        if error is not None:
+            if self.split(call):
+                return 0
+            call = self.settle(call, False)
+            call.blames_item = True
+            return self.fail(call, error)
+        self.free_block(call)
         call.message, call.held, call.held_bytes = encoded
         stream = stream_of(call.message)
         if len(stream) < SHORT_MESSAGE_BYTES and "multiprocessing.resource_sharer" in modules:
             if names_descriptor(stream):  # so few are sent ahead that descriptors do not run out
                 call.held_bytes += AHEAD_BYTES
-        call.slot = self.free_slots.pop()
-        self.calls[call.slot] = call
         self.unposted.append(call)
         self.post()
         if call.block.size > AHEAD_BYTES and type(call.function) is FunctionType:
-            if isinstance(call.job, StreamJob) and is_bare_data(call.request[2]):
-                call.request = None  # a stream's large input would be in memory twice
+            if isinstance(call.job, StreamJob) and not (call.is_isolated and call.item_count > 1):
+                if is_bare_data(call.request[2]):
+                    call.request = None  # a stream's large input would be in memory twice
         return 0
 
     cdef int post(self) except -1:
@@ -317,6 +349,8 @@ cdef class OwnerEnd(QueueEnd):
             self.pending_bytes += call.size
             self.posted += 1
             record.serial = call.serial = self.posted * self.queue.slots + call.slot
+            if call.is_isolated:
+                record.kind = DSM_CALL_ISOLATED_REQUEST
             is_posted = dsm_call_queue_post(&self.queue, &record, payload)
             if not is_posted:
                 self.unposted.appendleft(call)
@@ -327,11 +361,15 @@ cdef class OwnerEnd(QueueEnd):
             self.bytes_sent += size
         return 0
 
-    cdef int vacate(self, PendingCall call) except -1:
+    cdef void free_block(self, PendingCall call) noexcept:
         if call.block.size:
             self.spooled_ns = dsm_os_recent_ns()
             self.call_spool.discard_if_huge(&call.block)
             self.call_spool.free(call.block.offset)
+            call.block.size = 0
+
+    cdef int vacate(self, PendingCall call) except -1:
+        self.free_block(call)
         self.pending_bytes -= call.size
         self.calls[call.slot] = call.message = None
         self.free_slots.append(call.slot)
@@ -379,7 +417,7 @@ cdef class OwnerEnd(QueueEnd):
     cdef bint can_feed(self, StreamJob job) except -1:
         if self.is_stopped or job.is_abandoned:
             return True
-        if job.sent - job.position >= job.bound and not self.is_draining:
+        if job.count_unread_chunks() >= job.bound and not self.is_draining:
             return False
         return len(self.free_slots) > 1 and (job.sent == job.accepted or self.needs_calls())
 
@@ -409,13 +447,64 @@ cdef class OwnerEnd(QueueEnd):
         with cython.critical_section(self):
             if self.is_stopped or not self.number_call(job, call, False):
                 return 0
-        message, error, _ = convert(dump_call, request)
+        message, error, _ = self.dump(call)
         while not self.is_stopped:
             with cython.critical_section(self):
                 if len(self.free_slots) > 1 and not self.unposted:
                     return self.enqueue(call, message, error)
             time.sleep(FULL_RING_US * 1e-6)
         return 0
+
+    # ---- calls that need another message ---------------------------------------------------------
+
+    cdef int suspend(self, PendingCall call, PendingCall piece) except -1:
+        call.serial, call.is_suspended, piece.suspended = 0, True, call
+        return 0
+
+    cdef int resume_later(self, PendingCall call) except -1:
+        piece = call.create_piece()
+        self.suspend(call, piece)
+        return self.fail(piece, None)
+
+    cdef bint split(self, PendingCall call) except -1:
+        # Returns whether the items of a failed message will be sent one by one.
+        if not call.is_isolated or call.is_split or call.item_count == 1:
+            return False
+        call.is_split = True
+        self.resume_later(call)
+        return True
+
+    cdef PendingCall settle(self, PendingCall call, bint is_early):
+        # Returns the arrival for the call's next outcome: a piece, or the finished call itself.
+        if not call.is_isolated or call.settled + 1 == call.item_count:
+            self.vacate(call)
+            return call
+        piece = call.create_piece()
+        piece.index, piece.function, piece.is_isolated = call.index, call.function, True
+        piece.first_item, piece.item_count = call.first_item + call.settled, 1
+        call.settled, call.losses = call.settled + 1, 0
+        if not is_early:
+            self.suspend(call, piece)
+        return piece
+
+    cdef object resume(self, PendingCall call):
+        # Sends the remaining items. Returns the exception of a signal handler, or None.
+        request = call.request  # this reference delays finalizers until the step is complete
+        with cython.critical_section(self):
+            if not call.is_suspended or self.calls[call.slot] is not call:
+                return None
+            if call.settled:
+                call.request = request[0], request[1], request[2][call.settled:], None
+                call.first_item += call.settled
+                call.item_count, call.settled = call.item_count - call.settled, 0
+        held = call.held
+        message, error, interruption = self.dump(call)
+        with cython.critical_section(self):
+            if call.is_suspended and self.calls[call.slot] is call and not self.is_stopped:
+                call.is_suspended = False
+                self.launch(call, message, error)
+        del held
+        return interruption
 
     # ---- receiving -------------------------------------------------------------------------------
 
@@ -437,7 +526,6 @@ cdef class OwnerEnd(QueueEnd):
             call = self.calls[outcome.record.serial % self.queue.slots]
             if call is not None and call.serial == outcome.record.serial:
                 if not self.is_due(call, &outcome):
-                    self.delayed_place = call.job.place if type(call.job) is FutureJob else 0
                     self.is_pacing = not self.overtake(call.job, measure_outcome(&outcome))
                     return None if self.is_pacing else self.arrivals[0]
                 self.admit(call, &outcome)
@@ -447,10 +535,7 @@ cdef class OwnerEnd(QueueEnd):
     cdef bint is_due(self, PendingCall call, const dsm_call_outcome *outcome) except -1:
         cdef Job job = call.job
         cdef uint64_t size = measure_outcome(outcome)
-        if not job.counts_result(size):
-            return True
-        if job.is_awaited(call.index):
-            self.pacer.debt_ns = 0
+        if not job.counts_result(size) or job.is_awaited(call.find_next_key()):
             return True
         return self.pacer.is_due(job, size, self.is_draining or job.place < self.awaited_place)
 
@@ -471,50 +556,27 @@ cdef class OwnerEnd(QueueEnd):
                     continue
                 if record.kind != DSM_CALL_RESULT and record.kind != DSM_CALL_ERROR:
                     break
-                if (call.job.is_awaited(call.index)
+                if call.is_isolated and call.item_count > 1:  # its outcomes must stay in order
+                    break
+                if (call.job.is_awaited(call.find_next_key())
                         or measure_outcome(&outcome) * SMALL_FACTOR <= delayed_size
                         or call.job.place + 2 * self.queue.workers < delayed.place):
                     self.admit(call, &outcome)
                     return True
         return False
 
-    cdef bint lift_pace(self) except -1:
-        # Ends a delay if a thread waits for a future. The critical section cannot check that.
-        cdef PendingCall call
-        cdef uint64_t now = dsm_os_monotonic_ns(), place = self.delayed_place
-        cdef uint64_t reach = 2 * self.queue.workers  # such calls ran beside the delayed one
-        for call in self.calls.copy():
-            if call is not None and place <= call.job.place + reach <= place + 2 * reach:
-                if (<FutureJob?>call.job).blocks_thread():
-                    self.awaits_later, self.search_ns = False, now + 2 * CREDIT_NS
-                    with cython.critical_section(self):
-                        return self.pacer.lift(True)
-        if now >= self.search_ns:
-            jobs = self.jobs.copy()
-            self.awaits_later, self.search_ns = False, now + len(jobs) * SEARCH_NS_PER_JOB
-            for job in jobs.values():
-                if (<FutureJob?>job).place > place and (<FutureJob>job).blocks_thread():
-                    self.awaits_later = True
-                    break
-        with cython.critical_section(self):
-            return self.awaits_later and self.pacer.lift(False)
-
-    cdef int sweep(self) except -1:
-        # Ends the claims of the watched results that the program has freed.
-        if not self.jobs:
-            self.watched.clear()
-        elif self.watched and dsm_os_monotonic_ns() >= self.sweep_ns:
-            self.watched = [claim for claim in self.watched if (<Claim>claim).is_stored()]
-            self.sweep_ns = dsm_os_monotonic_ns() + len(self.watched) * SWEEP_NS_PER_RESULT
-        return 0
-
     cdef int pause(self, uint32_t wait_us) except -1:
-        cdef uint64_t woken_ns
-        with nogil:
-            dsm_os_pause(min(wait_us, <uint32_t>PAUSE_NS // 2000))
+        cdef uint64_t woken_ns, start_ns = dsm_os_monotonic_ns()
+        if self.has_greenlets:
+            time.sleep(GREENLET_POLL_US * 1e-6)
             woken_ns = dsm_os_monotonic_ns()
+        else:
+            with nogil:
+                dsm_os_pause(min(wait_us, <uint32_t>PAUSE_US))
+                woken_ns = dsm_os_monotonic_ns()
         with cython.critical_section(self):
-            self.pacer.repay(woken_ns)
+            if self.is_pacing:
+                self.pacer.earn(start_ns, woken_ns)
         return 0
 
     cdef int admit(self, PendingCall call, const dsm_call_outcome *outcome) except -1:
@@ -522,19 +584,27 @@ cdef class OwnerEnd(QueueEnd):
         cdef Spool spool = self.result_spools[outcome.worker]
         cdef Gauge *gauge = &self.gauges[outcome.worker]
         cdef uint64_t size = measure_outcome(outcome)
+        cdef bint is_early = kind == DSM_CALL_EARLY_RESULT or kind == DSM_CALL_EARLY_ERROR
         if kind == DSM_CALL_UNSTARTED or (kind == DSM_CALL_LOST and call.losses < self.retries):
             call.losses += kind == DSM_CALL_LOST
             self.retried += kind == DSM_CALL_LOST
+            if call.settled:
+                return self.resume_later(call)
             self.unposted.append(call)
             return self.post()
-        if call.job.counts_result(size):
-            call.paced_size = size
-        self.chunks += 1
+        if kind == DSM_CALL_DECLINED:
+            (<BaseParcel?>call.function).is_declined = True
+            return self.resume_later(call)
+        if kind == DSM_CALL_UNREADABLE and self.split(call):
+            return 0
         self.bytes_received += 0 if kind == DSM_CALL_LOST else size
         if gauge.slowest_serial == call.serial and gauge.slowest_ns >= self.slowest_ns:
             call.slowest_ns = gauge.slowest_ns
-        self.vacate(call)
-        call.success = kind == DSM_CALL_RESULT
+        call = self.settle(call, is_early)
+        self.chunks += not call.is_piece
+        call.paced_size = size if call.job.counts_result(size) else 0
+        call.kind, call.blames_item = kind, True
+        call.success = kind == DSM_CALL_RESULT or kind == DSM_CALL_EARLY_RESULT
         try:
             call.message = unpack(spool, &outcome.record, outcome.payload)
         except (OSError, MemoryError) as error:
@@ -545,14 +615,36 @@ cdef class OwnerEnd(QueueEnd):
         self.arrivals.append(call)
         return 0
 
+    cdef int admit_all(self) except -1:
+        # Takes the published outcomes at once. The caller is in the critical section.
+        cdef dsm_call_outcome outcome
+        cdef PendingCall call
+        cdef uint32_t worker
+        cdef uint64_t count = 0  # bounded, because the workers continue to reply
+        cdef uint64_t position
+        for worker in range(self.queue.workers):
+            ring = dsm_call_queue_outcomes(&self.queue, worker)
+            position = dsm_mailbox_ring_head(ring)
+            while is_found(dsm_mailbox_ring_next(ring, &position, &outcome.record,
+                                                 &outcome.payload)):
+                count += 1
+        while count and not self.is_stopped:
+            if not is_found(dsm_call_queue_peek(&self.queue, &outcome)):
+                break
+            call = self.calls[outcome.record.serial % self.queue.slots]
+            if call is not None and call.serial == outcome.record.serial:
+                self.admit(call, &outcome)
+            dsm_call_queue_consume(&self.queue, &outcome)
+            count -= 1
+        dsm_call_queue_notify(&self.queue)
+        return 0
+
     cdef int receive(self, unsigned long thread, Job awaited) except -1:
         # Delivers outcomes and returns their number. `awaited` is None for the collector.
         cdef PendingCall call
         cdef uint32_t count = 0
         cdef uint64_t start = dsm_os_recent_ns()
         while self.receiver == thread and count < self.queue.slots:
-            if awaited is None:
-                self.sweep()
             call = self.next_arrival()
             if call is None or (awaited is not None and call.job.has_callbacks):
                 break
@@ -565,59 +657,98 @@ cdef class OwnerEnd(QueueEnd):
 
     cdef int deliver(self, PendingCall call, unsigned long thread) except -1:
         cdef Job job = call.job
-        cdef bint success = call.success, is_last
-        value, message, interruption = call.value, call.message, None
+        cdef bint success, is_last
+        cdef bint has_outcome = call.index >= 0
+        interruption = None if call.suspended is None else self.resume(call.suspended)
         if call.slowest_ns and call.function is not None:
             self.slowest, self.slowest_ns = call.describe(), call.slowest_ns
-        if message is not None:
-            value, error, interruption = convert(decode, message)
-            if error is not None:
-                success, value = False, self.errors.for_unreadable_message(error)
+        success, value, later_interruption = self.read_outcome(call)
         if self.receiver == thread:
             with cython.critical_section(self):
                 if self.is_stopped:
                     return 0
                 del self.arrivals[0]
-            if call.index >= 0:
-                if call.paced_size and message is not None:
-                    self.count_result(job, message, value, call.paced_size)
-                try:
-                    job.accept(call.index, success, value)
-                except BaseException as failure:
-                    self.errors.report_callback(failure)
+                if call.paced_size and (job.is_iterated or not job.sleepers):
+                    job.claim = self.pacer.add(job.claim, call.paced_size)
+            if has_outcome:
+                self.hand_over(call, success, value)
             with cython.critical_section(self):
-                job.accepted += call.index >= 0
+                job.accepted += has_outcome and not call.is_piece
+                if has_outcome and call.function is not None and job.failure is None:
+                    job.finished += call.item_count - call.settled
                 is_last = job.is_exhausted and job.accepted == job.sent
                 self.wake_waiters(job)
                 self.wake_bounded_streams()
             if is_last:
                 self.complete(job)
+            elif call.kind == DSM_CALL_LOST and isinstance(job, MapJob) and not job.returns_errors:
+                self.cancel(job, value)
+                self.publish(job)
         if interruption is not None:
             raise interruption
+        if later_interruption is not None:
+            raise later_interruption
         return 0
 
-    cdef void count_result(self, Job job, object message, object value, uint64_t size) noexcept:
-        # An error, which can only be a lack of memory, must not prevent the delivery.
-        job.unclaimed += estimate_memory(message, value, size)
-        job.unclaimed_size += size
-        if not job.exposes_result():
-            return
+    cdef tuple read_outcome(self, PendingCall call):
+        # Returns the success, the value, and the exception of a signal handler.
+        cdef Py_ssize_t offset = 0 if call.item_count == 1 or call.is_isolated else -1
+        value, error, interruption = call.value, None, None
+        if call.message is not None:
+            value, error, interruption = convert(decode, call.message)
+        if error is not None:
+            value = self.errors.for_unreadable_message(error)
+        elif call.success:
+            return True, value, interruption
+        elif call.message is not None and call.kind == DSM_CALL_LOST:
+            offset = -1  # the error's text names the item
+        elif call.message is not None:
+            if (<tuple>value)[0] >= 0 and not call.is_isolated:
+                offset = (<tuple>value)[0]
+            value = (<tuple>value)[1]
+        if call.blames_item and call.function is not None and min(offset, call.first_item) >= 0:
+            self.errors.note_item(value, call.first_item + call.settled + offset)
+        return call.blames_item and call.is_isolated, value, interruption
+
+    cdef int hand_over(self, PendingCall call, bint success, object value) except -1:
+        cdef Py_ssize_t key, first = call.find_next_key()
+        cdef Py_ssize_t count = call.item_count - call.settled if call.job.returns_errors else 1
+        try:
+            for key in range(first, first + count):
+                call.job.accept(key, success, value)
+        except BaseException as failure:
+            self.errors.report_callback(failure)
+        return 0
+
+    cpdef int cancel(self, Job job, object error) except -1:
+        """Fail the calls of a job that have not started."""
+        cdef PendingCall call
         with cython.critical_section(self):
-            is_last = job.is_iterated and job.place >= self.latest_request
-            claim = self.pacer.add(job.unclaimed_size, job.unclaimed, is_last, self.queue.workers)
-        job.claim, job.unclaimed, job.unclaimed_size = claim, 0, 0
-        if job.calls_back():
-            claim.loop_ns = 0  # the pool cannot detect a wait for such results
-        elif (type(job) is not FutureJob or job.is_iterated or type(message) is not list
-              or not (<FutureJob>job).has_reader()):
-            return
-        if len(self.jobs) > 1:
-            claim.witness, job.claim = choose_witness(message, value), None
-            self.watched.append(claim)
+            job.failure = error
+            for call in self.calls:
+                if call is not None and call.job is job and call.serial and (
+                        dsm_call_queue_revoke(&self.queue, call.serial)):
+                    self.vacate(call)
+                    self.fail(call, error)
+        return self.send(False)
+
+    cdef int publish(self, Job job) except -1:
+        # Gives the program the job's outcome. After a death, some of its calls may still run.
+        if job.is_complete:
+            return 0
+        try:
+            job.complete()
+        except BaseException as error:
+            self.errors.report_callback(error)
+        with cython.critical_section(self):
+            job.is_complete = True
+            self.wake_waiters(job)
+        return 0
 
     cdef int complete(self, Job job) except -1:
         try:
-            job.complete()
+            if not job.is_complete:
+                job.complete()
         except BaseException as error:
             self.errors.report_callback(error)
         with cython.critical_section(self):
@@ -635,7 +766,7 @@ cdef class OwnerEnd(QueueEnd):
         return 0
 
     cdef int wake_waiters(self, Job job) except -1:
-        if job.waiters and job.has_outcome():
+        if job.waiters and job.needs_reader():
             while job.waiters:
                 job.waiters.pop().release()
                 self.add_dependents(-1)
@@ -665,13 +796,11 @@ cdef class OwnerEnd(QueueEnd):
         self.stop_receiving(PyThread_get_thread_ident())
 
     cdef bint wait(self, Job job, object timeout) except -1:
-        # Returns whether the job has an outcome.
+        # Returns whether the job has an outcome, or progress to report.
         with cython.critical_section(self):
             job.sleepers += 1
             if job.pace != PACE_NONE:  # a bounded stream does not follow all earlier jobs
                 self.awaited_place = job.place
-            if not job.is_iterated and not self.pacer.late_peak:
-                self.pacer.reading_ns = 0  # a reader in another thread renews the hold
         try:
             return self.receive_until_outcome(job, timeout)
         finally:
@@ -688,11 +817,11 @@ cdef class OwnerEnd(QueueEnd):
         self.check_process()
         if thread != self.feeder and thread != self.collector:
             self.release_roles()
-        while not job.has_outcome():
+        while not job.needs_reader():
             notices = dsm_call_queue_notices(&self.queue)
             if not self.has_greenlets and self.start_receiving(thread, False):
                 try:
-                    if not self.receive(thread, job) and remaining > 0 and not job.has_outcome():
+                    if not self.receive(thread, job) and remaining > 0 and not job.needs_reader():
                         wait_us = <uint32_t>min(remaining * 1e6 + 1, <double>SIGNAL_CHECK_US)
                         if self.is_pacing:
                             self.pause(wait_us)
@@ -708,7 +837,7 @@ cdef class OwnerEnd(QueueEnd):
                 self.follow(job, remaining)
             remaining = deadline - dsm_os_monotonic_ns() * 1e-9
             if not remaining > 0:
-                return job.has_outcome()
+                return job.needs_reader()
         return True
 
     cdef int follow(self, Job job, double seconds) except -1:
@@ -716,7 +845,7 @@ cdef class OwnerEnd(QueueEnd):
         lock, empty = threading.Lock(), []
         lock.acquire()
         with cython.critical_section(self):
-            if job.has_outcome():
+            if job.needs_reader():
                 return 0
             job.waiters = job.waiters or empty
             job.waiters.append(lock)
@@ -747,7 +876,6 @@ cdef class OwnerEnd(QueueEnd):
             if self.start_receiving(thread, True):
                 try:
                     self.receive(thread, None)
-                    self.sweep()
                 finally:
                     self.stop_receiving(thread)
             with cython.critical_section(self):
@@ -755,11 +883,8 @@ cdef class OwnerEnd(QueueEnd):
                     break
                 self.post()
                 posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
-            if self.is_pacing and self.delayed_place and self.lift_pace():
-                continue
             if self.has_greenlets:
-                time.sleep(GREENLET_POLL_US * 1e-6)
-                self.pacer.repay(dsm_os_monotonic_ns())
+                self.pause(wait_us)
                 is_woken = len(self.jobs) > 0 or not self.is_original[0]
             elif self.is_pacing:
                 is_woken = True
@@ -775,7 +900,6 @@ cdef class OwnerEnd(QueueEnd):
                     self.call_spool.trim()
             if is_idle:
                 self.trim_heap(self.bytes_sent + self.bytes_received)
-        self.watched.clear()
 
     # ---- supervision -----------------------------------------------------------------------------
 
@@ -793,6 +917,15 @@ cdef class OwnerEnd(QueueEnd):
         cdef PendingCall call = self.calls[serial % self.queue.slots]
         return call if serial and call is not None and call.serial == serial else None
 
+    @cython.critical_section
+    def catch_up(self, uint32_t worker):
+        """Take the early outcomes of a dead worker. Return whether its call is isolated."""
+        cdef PendingCall call = self.call_of(worker)
+        if call is None or not call.is_isolated:
+            return False
+        self.admit_all()
+        return True
+
     def find_call(self, uint32_t worker):
         """Return the function's name, first item and item count of the worker's call, or None."""
         cdef PendingCall call = self.call_of(worker)
@@ -803,7 +936,10 @@ cdef class OwnerEnd(QueueEnd):
         cdef PendingCall call = self.call_of(worker)
         if call is None or call.first_item >= 0:
             return None
-        return (call.job.number, name_function(call.function), *call.request[1:])
+        function = call.function
+        if isinstance(function, BaseParcel):
+            function = (<BaseParcel>function).function
+        return (call.job.number, name_function(function), function, *call.request[2:])
 
     def forbid_retry(self, uint32_t worker):
         """Make the attempt of a dead worker the last one of its call."""
@@ -824,15 +960,15 @@ cdef class OwnerEnd(QueueEnd):
                     "multiprocessing.resource_sharer" in modules or "torch" in modules):
                 return True
             message = self.call_spool.read(&call.block) if call.block.size else call.message
-        stream = stream_of(message)
-        if names_descriptor(stream) or b"torch.multiprocessing.reductions" in stream:
-            message, held, _ = dump_call(call.request)
-            held = held, call.held
+        if not call.settled and is_single_use(stream_of(message)):
+            encoded, error, _ = self.dump(call)
+            if error is not None:
+                raise error
+            message, held = encoded[0], (encoded[1], call.held)
             with cython.critical_section(self):
                 if self.calls[call.slot] is call:
-                    if call.block.size:
-                        self.call_spool.free(call.block.offset)
-                    call.message, call.held, call.block.size = message, held, 0
+                    self.free_block(call)
+                    call.message, call.held = message, held
         return True
 
     def expire(self, uint32_t worker, double timeout):
@@ -851,6 +987,7 @@ cdef class OwnerEnd(QueueEnd):
     def fail_jobs(self, error):
         """Fail all jobs. Results of their running calls are ignored."""
         cdef PendingCall call
+        self.admit_all()
         for job in self.jobs.copy().values():
             if isinstance(job, Job):
                 (<Job>job).failure = error

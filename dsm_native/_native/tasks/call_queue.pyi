@@ -11,6 +11,7 @@ CALL: int
 MAP: int
 STARMAP: int
 EACH: int
+PARCEL: int
 SPOOL_BYTES: int
 
 @final
@@ -26,13 +27,15 @@ class WorkerGauge:
     @property
     def cpu_seconds(self) -> float: ...
     @property
+    def has_quit(self) -> bool: ...
+    @property
     def is_interrupted(self) -> bool: ...
     @property
     def stacks(self) -> StackReport: ...
-    def list_python_threads(self, memory: int) -> set[int]: ...
 
 @disjoint_base
-class Job: ...
+class Job:
+    def _follow(self, advance: Callable[[int], None] | None) -> None: ...
 
 @disjoint_base
 class CallJob(Job):
@@ -60,12 +63,20 @@ class MapJob(CallJob):
         chunksize: int,
         callback: Any,
         error_callback: Any,
+        returns_errors: bool,
     ) -> None: ...
 
 @disjoint_base
 class StreamJob(Job):
     def __init__(
-        self, pool: object, function: Any, items: Any, chunksize: int, is_ordered: bool, bound: int
+        self,
+        pool: object,
+        function: Any,
+        items: Any,
+        chunksize: int,
+        is_ordered: bool,
+        bound: int,
+        returns_errors: bool,
     ) -> None: ...
     def _abandon(self) -> None: ...
     def __iter__(self) -> Self: ...
@@ -75,6 +86,10 @@ class StreamJob(Job):
 @disjoint_base
 class RelayJob(Job):
     def __init__(self, tasks: Any, set_length: Callable[[int], object] | None) -> None: ...
+
+@final
+class Cursor:
+    position: int
 
 @disjoint_base
 class FutureJob(Job):
@@ -87,6 +102,7 @@ class FutureJob(Job):
         kwargs: Any,
         first_item: int = -1,
         is_bounded: bool = False,
+        cursor: Cursor | None = None,
     ) -> None: ...
     @property
     def future(self) -> Future[Any]: ...
@@ -99,6 +115,7 @@ class QueueEnd:
 @final
 class OwnerEnd(QueueEnd):
     has_greenlets: bool
+    dump_refused: Callable[[Any], Any] | None
     def __init__(
         self,
         descriptor: int,
@@ -135,6 +152,8 @@ class OwnerEnd(QueueEnd):
     def release_roles(self) -> None: ...
     def is_ready(self, worker: int) -> bool: ...
     def is_busy(self, worker: int) -> bool: ...
+    def cancel(self, job: Job, error: object) -> int: ...
+    def catch_up(self, worker: int) -> bool: ...
     def find_call(self, worker: int) -> tuple[str, int, int] | None: ...
     def find_single_call(self, worker: int) -> tuple[int, str, Any, Any, Any] | None: ...
     def forbid_retry(self, worker: int) -> None: ...
@@ -163,5 +182,24 @@ class WorkerEnd(QueueEnd):
     def start_clock(self) -> None: ...
     def serve(self, limit: int | None) -> None: ...
 
-def dump_call(call: Any) -> tuple[Any, list[Any] | None, int]: ...
+@disjoint_base
+class BaseParcel:
+    function: Any
+    is_declined: bool
+
+@final
+class Sighting:
+    @property
+    def value(self) -> Any: ...
+    @property
+    def count(self) -> int: ...
+    @property
+    def is_pickled(self) -> bool: ...
+
+def find_repeated(items: Any) -> tuple[int, list[Sighting]]: ...
+def list_unchecked(
+    named: set[Any], function: Any, args: Any = None, kwargs: Any = None
+) -> list[Any] | None: ...
+def is_single_use(stream: bytes) -> bool: ...
+def dump_call(call: Any, dump: Any = ...) -> tuple[Any, list[Any] | None, int]: ...
 def decode(message: bytes | list[Any]) -> Any: ...

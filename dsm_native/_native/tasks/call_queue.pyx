@@ -20,22 +20,22 @@ from dsm_native._native.tasks.spool cimport Block, Spool
 from dsm_native._native.values.messages cimport dumps, loads
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t
-from libc.string cimport memcpy, memset
+from libc.string cimport memset
 from libcpp cimport bool as cbool
 from posix.time cimport CLOCK_PROCESS_CPUTIME_ID, clock_gettime, timespec
 from posix.types cimport clockid_t, pid_t
 from posix.unistd cimport _exit, getpid
 
 import multiprocessing
-import os
 import sys
 import threading
 from collections import deque
 from functools import partial
 from itertools import islice
 from multiprocessing.pool import mapstar, starmapstar
+from pickle import PicklingError
 from types import BuiltinFunctionType, FunctionType, MethodType
-from weakref import getweakrefcount, ref
+from weakref import getweakrefcount
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
@@ -64,6 +64,11 @@ cdef extern from "mem/call_queue.h" nogil:
         DSM_CALL_ERROR
         DSM_CALL_UNSTARTED
         DSM_CALL_LOST
+        DSM_CALL_ISOLATED_REQUEST
+        DSM_CALL_EARLY_RESULT
+        DSM_CALL_EARLY_ERROR
+        DSM_CALL_UNREADABLE
+        DSM_CALL_DECLINED
     ctypedef struct dsm_mailbox_ring_shm:
         pass
     ctypedef struct dsm_record_shm:
@@ -125,6 +130,7 @@ cdef enum:
     MODE_STARMAP  # list(starmap(function, args))
     MODE_EACH     # as MODE_STARMAP, but StopIteration is an error
     MODE_FAIL     # the outcome is the exception `args`
+    MODE_PARCEL   # function(args, buffers of the message) loads the call (mp/parcels.py)
 
 cdef enum:
     IN_SPOOL = 1  # the codec of a record whose payload is a Block
@@ -135,7 +141,7 @@ cdef dict modules = sys.modules
 cdef list arrived = hold.arrived, borrowed = hold.borrowed
 cdef object job_counter = multiprocessing.pool.job_counter  # standard result objects use it too
 
-CALL, MAP, STARMAP, EACH = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_EACH
+CALL, MAP, STARMAP, EACH, PARCEL = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_EACH, MODE_PARCEL
 SPOOL_BYTES = 1 << 44  # the part of a sparse file that belongs to one worker
 
 include "call_gauges.pxi"
@@ -209,16 +215,45 @@ cdef object unpack(Spool spool, const dsm_record_shm *record, const void *payloa
     return PyBytes_FromStringAndSize(<const char *>payload, record.bytes)
 
 
-def dump_call(call):
-    """Return the message, what to retain during the call, and the bytes of new shared memory."""
+cdef class BaseParcel:
+    """A callable that was pickled at submission. A subclass has the method `dump(request)`."""
+
+    cdef public object function
+    cdef public bint is_declined  # a worker cannot map its file, so calls must carry a copy
+
+
+def dump_call(call, dump=None):
+    """Return the message, what to retain during the call, and the bytes of new shared memory.
+
+    `dump` replaces `dumps`, and has its parameters.
+    """
     cdef list lent = []
+    override = check_buffer = held = None
     # A program without arrays of `share` or `zeros` starts sooner without that module.
     views = modules.get("dsm_native.arrays.shared_views")
     if views is not None and getattr(views, "are_present", bool)():
         held = []
-        message = dumps(call, partial(views.refer, held), False, views.check_buffer, lent)
-        return message, held + lent, views.count_new_bytes(held) if held else 0
-    return dumps(call, None, False, None, lent), lent or None, 0
+        override, check_buffer = partial(views.refer, held), views.check_buffer
+    if dump is None:
+        message = dumps(call, override, False, check_buffer, lent)
+    else:
+        message = dump(call, override, False, check_buffer, lent)
+    if not held:
+        return message, lent or None, 0
+    size = views.count_new_bytes(held)
+    return message, held + lent, size
+
+
+cdef bint names_descriptor(bytes stream) except -1:
+    # The sender holds a descriptor for such a message, which only one reader can fetch.
+    return b"multiprocessing.resource_sharer" in stream
+
+
+cpdef bint is_single_use(bytes stream) except -1:
+    """Return whether a pickle can be loaded only once."""
+    if "multiprocessing.resource_sharer" not in modules and "torch" not in modules:
+        return False
+    return names_descriptor(stream) or b"torch.multiprocessing.reductions" in stream
 
 
 cpdef object decode(object message):
@@ -231,6 +266,7 @@ cpdef object decode(object message):
 
 include "../values/conversion.pxi"
 include "call_pacing.pxi"
+include "call_survey.pxi"
 include "call_jobs.pxi"
 include "call_owner.pxi"
 include "call_worker.pxi"

@@ -22,6 +22,7 @@ cdef class WorkerEnd(QueueEnd):
 
     cdef Spool result_spool
     cdef object errors, wrap
+    cdef object receipt  # of the definitions that the current call has brought by value, or None
     cdef object unread  # for each block of the spool: the end of its record, and its offset
     cdef object sharing  # for each unread result with descriptors: the end of its record, its size
     cdef object sharer   # the object of `multiprocessing` that holds those descriptors, or None
@@ -50,7 +51,6 @@ cdef class WorkerEnd(QueueEnd):
 
     def watch_signals(self):
         """Report stacks and Ctrl-C. Call this again after the program may have set handlers."""
-        self.gauge.main_thread = <uint64_t>get_thread_state()
         self.stacks.watch()
 
     def record_interrupt(self):
@@ -75,9 +75,7 @@ cdef class WorkerEnd(QueueEnd):
         dsm_call_queue_set_ready(&self.queue, self.worker)
         while (limit is None or count < limit) and self.is_needed():
             dsm_store_release_u32(&self.gauge.signals.is_interrupted, False)
-            if self.is_far_ahead():
-                with nogil:
-                    dsm_os_pause(min(100 + (dsm_os_recent_ns() - idle_since) // 8000, 10_000))
+            if self.waits_for_owner(idle_since):
                 continue
             if is_found(dsm_call_queue_take(&self.queue, self.worker, &record, payload)):
                 self.serial = record.serial
@@ -101,6 +99,14 @@ cdef class WorkerEnd(QueueEnd):
         record_cpu_time(self.gauge, CLOCK_PROCESS_CPUTIME_ID)
         enter_phase(self.gauge, ABSENT)
 
+    cdef bint waits_for_owner(self, uint64_t idle_since) except -1:
+        # Pauses and returns True if too many of this worker's results are unread.
+        if not self.is_far_ahead():
+            return False
+        with nogil:
+            dsm_os_pause(min(100 + (dsm_os_recent_ns() - idle_since) // 8000, 10_000))
+        return True
+
     cdef bint is_far_ahead(self) except -1:
         cdef uint64_t size = 0
         cdef Py_ssize_t index
@@ -121,27 +127,52 @@ cdef class WorkerEnd(QueueEnd):
         return not dsm_call_queue_is_stopped(&self.queue)
 
     cdef int run(self, const dsm_record_shm *record, const void *payload) except -1:
-        cdef int mode
         cdef Py_ssize_t earlier_holds = len(borrowed)
         if record.codec == IN_SPOOL:
             self.moved_bytes += (<const Block *>payload).size
         try:
-            mode, function, args, kwargs = decode(unpack(self.call_spool, record, payload))
+            request = self.load(unpack(self.call_spool, record, payload))
         except self.errors.caught as error:
             value = self.errors.for_task(self.errors.for_unreadable_message(error))
-            return self.reply(False, value)
+            return self.reply(DSM_CALL_UNREADABLE, value)
+        if request is None:
+            return self.reply(DSM_CALL_DECLINED, None)
         if earlier_holds:
             del borrowed[:earlier_holds]
+        mode, function, args, kwargs = request
         if mode == MODE_FAIL:
-            return self.reply(False, args)
-        original = function
-        reimported = modules.get("dsm_native.arrays.reimported")
-        if reimported is not None and not upstream.is_being_imported(reimported.__spec__):
-            reimported.start_watches()  # a traceback or a debugger may have kept the module's frame
-        if self.wrap is not None:
-            function = self.wrap(self, function)
-        cdef bint success = True
+            return self.reply(DSM_CALL_ERROR, args)
         self.gauge.calls_before_chunk = self.gauge.calls
+        try:
+            wrapped = function if self.wrap is None else self.wrap(self, function)
+            if record.kind == DSM_CALL_ISOLATED_REQUEST:
+                return self.run_isolated(mode, wrapped, args)
+            return self.run_together(mode, wrapped, args, kwargs)
+        except KeyboardInterrupt:  # the user wants the call to end, so it gets no retry
+            if self.gauge.phase == RUNNING:
+                value = self.errors.for_interrupted_call(name_function(function))
+                self.reply(DSM_CALL_ERROR, value)
+            raise
+        except BaseException as error:
+            if self.is_original[0] and not isinstance(error, Exception):
+                self.gauge.has_quit = True
+            raise
+        finally:
+            receipt, self.receipt = self.receipt, None
+            if receipt is not None:
+                receipt.finish()
+
+    cdef tuple load(self, object message):
+        # Returns None if this process cannot map the call's file.
+        cdef tuple request = decode(message)
+        if request[0] == MODE_PARCEL:
+            request, self.receipt = request[1](request[2], [] if type(message) is bytes
+                                               else message[1:])
+            del arrived[:]
+        return request
+
+    cdef int run_together(self, int mode, function, args, kwargs) except -1:
+        cdef Py_ssize_t offset
         enter_phase(self.gauge, RUNNING)
         try:
             if mode == MODE_CALL:
@@ -150,14 +181,35 @@ cdef class WorkerEnd(QueueEnd):
             else:
                 value = self.run_chunk(mode, function, args)
         except self.errors.caught as error:
-            success, value = False, self.errors.for_task(error)
-        except KeyboardInterrupt:  # the user wants the call to end, so it gets no retry
-            self.reply(False, self.errors.for_interrupted_call(name_function(original)))
-            raise
-        reimported = modules.get("dsm_native.arrays.reimported")  # the call may have imported it
-        if reimported is not None and not upstream.is_being_imported(reimported.__spec__):
-            reimported.check_function(original)
-        return self.reply(success, value)
+            offset = self.gauge.calls - self.gauge.calls_before_chunk - 1
+            value = self.errors.for_task(error)
+        else:
+            return self.reply(DSM_CALL_RESULT, value)
+        return self.reply(DSM_CALL_ERROR, value, offset)
+
+    cdef int run_isolated(self, int mode, function, tuple items) except -1:
+        # Publishes each outcome before the next item starts.
+        cdef Py_ssize_t left = len(items)
+        cdef uint64_t idle_since
+        cdef uint8_t kind
+        for item in items:
+            left -= 1
+            enter_phase(self.gauge, RUNNING)
+            self.gauge.calls += 1
+            try:
+                value = function(*item) if mode == MODE_STARMAP else function(item)
+                kind = DSM_CALL_EARLY_RESULT if left else DSM_CALL_RESULT
+            except self.errors.caught as error:
+                value = self.errors.for_task(error)
+                kind = DSM_CALL_EARLY_ERROR if left else DSM_CALL_ERROR
+            self.reply(kind, value)
+            value, idle_since = None, dsm_os_recent_ns()
+            while left:
+                if not self.is_needed():
+                    return 0
+                if not self.waits_for_owner(idle_since):
+                    break
+        return 0
 
     cdef list run_chunk(self, int mode, function, items):
         cdef list results = []
@@ -170,7 +222,10 @@ cdef class WorkerEnd(QueueEnd):
                 raise
         return results
 
-    cdef int reply(self, bint success, object value) except -1:
+    cdef int reply(self, uint8_t kind, object value, Py_ssize_t offset=-1) except -1:
+        # An error is sent with the offset of its item in the chunk, or with -1.
+        cdef bint is_early = kind == DSM_CALL_EARLY_RESULT or kind == DSM_CALL_EARLY_ERROR
+        cdef bint success = kind == DSM_CALL_RESULT or kind == DSM_CALL_EARLY_RESULT
         cdef dsm_record_shm record
         cdef Block block = Block(0, 0, 0)
         cdef const void *payload
@@ -182,16 +237,18 @@ cdef class WorkerEnd(QueueEnd):
         self.free_read_blocks()
         cdef uint64_t last_key = self.read_sharer_key()
         try:
-            message = dumps(value, None, True)
+            override = None if self.receipt is None else self.receipt.result_reducer
+            message = dumps(value if success else (offset, value), override, True)
             self.check_memory(self.result_spool.measure(message))
             payload = pack(self.ring, self.result_spool, message, &block, &record)
         except self.errors.caught as error:
-            success = False
+            if success:
+                kind = DSM_CALL_EARLY_ERROR if is_early else DSM_CALL_ERROR
             if self.errors.is_out_of_descriptors(error):
                 upstream.close_shared_descriptors(last_key)  # no process will fetch them
-            message = dumps(self.errors.for_unsent_result(error, value))
+            message = dumps((offset, self.errors.for_unsent_result(error, value)))
             payload = pack(self.ring, self.result_spool, message, &block, &record)
-        record.kind, record.serial = DSM_CALL_RESULT if success else DSM_CALL_ERROR, self.serial
+        record.kind, record.serial = kind, self.serial
         if not dsm_call_queue_finish(&self.queue, self.serial):
             _exit(1)  # the call has expired, and the owner is about to kill this process
         enter_phase(self.gauge, WAITING)

@@ -1,0 +1,232 @@
+"""Chooses how the callable of a job is sent, and whether a map can have small chunks.
+
+A named function stays in each request. Any other callable may become a parcel. The modules for that
+are imported on first use, so that a plain pool starts fast. Any thread may call these methods.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from types import BuiltinFunctionType, FunctionType
+from typing import TYPE_CHECKING, Any
+
+from dsm_native._base.threads import importing
+from dsm_native._native.tasks.call_queue import Sighting, find_repeated, list_unchecked
+from dsm_native._native.values.messages import is_customized
+from dsm_native.exceptions import UsageError
+from dsm_native.mp.script import WorkerScript
+
+if TYPE_CHECKING:
+    from dsm_native.mp.by_value import Reducer
+    from dsm_native.mp.parcels import Parcel, ParcelFiles
+
+COMMON_SHARE = 3  # each chunk unpickles a parcel, so its objects must be in this part of the items
+ARRAY_SHARE = 16  # likewise for a large array, which costs no time unless it is read
+SMALL_BYTES = 4 << 10  # of an object that many small chunks may repeat
+SMALL_STREAM_BYTES = 32 << 10  # of a parcel that many small chunks may unpickle
+SAMPLE_ITEMS = 64
+_VIEWS: tuple[type, ...] = type({}.keys()), type({}.values()), type({}.items())
+_COLLECTIONS = set, frozenset, dict, deque, *_VIEWS
+
+
+class Packer:
+    """Prepares the callables of one pool.
+
+    Args:
+        method: The start method of the workers.
+        initializer: The pool's initializer, or None.
+    """
+
+    def __init__(self, method: str, initializer: Callable[..., object] | None) -> None:
+        self.script, self._initializer = WorkerScript(method), initializer
+        self._files: ParcelFiles | None = None
+        self._held: Any = None  # what the initializer's latest pickle refers to
+
+    @property
+    def bytes_written(self) -> int:
+        """The size of all files of parcels so far."""
+        return self._files.bytes_written if self._files else 0
+
+    def close(self) -> None:
+        """Free the files of all parcels."""
+        if self._files:
+            self._files.close()
+
+    def wrap_initializer(self) -> Callable[..., object] | None:
+        """Return the callable that each worker must run in place of the initializer."""
+        if self._initializer is None:
+            return None
+        from dsm_native.mp.initializers import Initializer
+
+        return Initializer(self._initializer, self._reduce_initializer)
+
+    def _reduce_initializer(self, function: Any) -> Any:
+        unchecked = list_unchecked(self.script.named, function) or ()
+        if is_customized() or not any(map(self.script.lacks, unchecked)):
+            return None
+        from dsm_native.mp import by_value, parcels
+
+        part = parcels.dump_definitions(function, by_value.Reducer(self.script, None, True))
+        self._held = part.held
+        (stream, *arrays), others = part.message, part.pickle_buffers
+        copies = [stream, *map(bytearray, arrays)], [*map(bytearray, others)]
+        return parcels.load_initializer, copies
+
+    def pack_call(self, function: Any, args: Any, kwargs: Any) -> Any:
+        """Return the function for the request of a single call."""
+        if (unchecked := list_unchecked(self.script.named, function, args, kwargs)) is None:
+            return function
+        missing = [one for one in unchecked if self.script.lacks(one)]
+        if not missing or is_customized():
+            return function
+        passed = [one for one in missing if one is not function]
+        return self._seal(self._create_parcel(function, passed), bool(passed))
+
+    def dump_refused(self, request: tuple[Any, ...]) -> Any:
+        """Encode a request in which standard pickle has found an object without a name."""
+        parcel = self._seal(self._create_parcel(request[1], []), True)
+        return parcel.dump(request)
+
+    def pack_map(
+        self, function: Any, repeated: list[Any], *, is_lazy: bool, raises: bool = False
+    ) -> Any:
+        """Return the function for the requests of a map.
+
+        Args:
+            function: The map's callable.
+            repeated: The objects that its items repeat.
+            is_lazy: Whether the input may change an object after it has yielded it.
+            raises: Whether to raise any error of pickling, instead of leaving it to the calls.
+        """
+        if not repeated and self._is_named(function) or is_customized():
+            return function
+        reducer = self._create_reducer()
+        try:
+            parcel = self._create_parcel(function, repeated, reducer)
+        except Exception as error:
+            if raises or reducer.has_sent or isinstance(error, UsageError):
+                raise
+            if self._can_pack(function, repeated):  # the error came from a signal handler
+                raise
+            return function
+        if reducer.has_sent:
+            return self._seal(parcel, bool(repeated))
+        if parcel.is_large or parcel.is_single_use or not (is_lazy or _is_cheap(parcel)):
+            return self._seal(parcel, bool(repeated) or not is_lazy)
+        return function
+
+    def plan_map(
+        self, function: Any, items: Any, *, raises: bool
+    ) -> tuple[Any, Callable[[], bool]]:
+        """Return the function for a map's requests, and a check for small chunks.
+
+        A task could notice small chunks if it changed an object that the items of a chunk share.
+        They also cost time if each repeats a large pickle.
+        """
+        sample = _take_sample(items)
+        count, sightings = find_repeated(sample or ())
+        common = [one.value for one in sightings if _is_common(one, count)]
+        packed = self.pack_map(function, common, is_lazy=sample is None, raises=raises)
+
+        def allows_small_chunks() -> bool:
+            if sample is None or (packed is function and is_customized() and sightings):
+                return False
+            if packed is function and not sightings and self._is_named(function):
+                return True
+            rare = [one.value for one in sightings if not _is_common(one, count)]
+            return _allows_small_chunks(packed, [function, *common], rare)
+
+        return packed, allows_small_chunks
+
+    def find_common(self, items: Any) -> list[Any]:
+        """Return the objects that most of the items have."""
+        count, sightings = find_repeated(items)
+        return [one.value for one in sightings if _is_common(one, count)]
+
+    def _is_named(self, function: Any) -> bool:
+        if (kind := type(function)) is FunctionType:
+            return function in self.script.named or not self.script.lacks(function)
+        if kind is BuiltinFunctionType:  # which may be a method of a large object
+            return function.__self__ is None or type(function.__self__) is type(sys)
+        return kind is type and not self.script.lacks(function)
+
+    def _create_reducer(self) -> Reducer:
+        with importing:
+            from dsm_native.mp.by_value import Reducer
+
+        return Reducer(self.script, self._initializer)
+
+    def _create_parcel(self, function: Any, repeated: list[Any], reducer: Any = None) -> Parcel:
+        with importing:
+            from dsm_native.mp.parcels import Parcel, ParcelFiles
+
+        self._files = self._files or ParcelFiles()
+        return Parcel(function, repeated, reducer or self._create_reducer())
+
+    def _can_pack(self, function: Any, repeated: list[Any]) -> bool:
+        try:
+            return bool(self._create_parcel(function, repeated))
+        except Exception:
+            return False
+
+    def _seal(self, parcel: Parcel, is_referred_to: bool) -> Parcel:
+        assert self._files is not None
+        reduces_items = parcel.reducer.has_sent and self.script.has_new_class()
+        return parcel.seal(self._files, is_referred_to=is_referred_to, reduces_items=reduces_items)
+
+
+def _take_sample(items: Any) -> Any:
+    """Return a list or tuple with items of an input, or None if only the map may iterate it."""
+    kind = type(items)
+    if kind is list or kind is tuple:
+        return items
+    if kind in (range, str, bytes):
+        return ()
+    if kind in _COLLECTIONS or str(kind.__module__).partition(".")[0] in ("numpy", "pandas"):
+        return () if _is_numeric_array(items) else list(islice(items, SAMPLE_ITEMS))
+    return None
+
+
+def _is_numeric_array(value: Any) -> bool:
+    ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
+    return type(value) is ndarray and not value.dtype.hasobject
+
+
+def _is_common(sighting: Sighting, sampled: int) -> bool:
+    is_large_array = _is_numeric_array(sighting.value) and sighting.value.nbytes > SMALL_BYTES
+    share = ARRAY_SHARE if is_large_array else COMMON_SHARE
+    return sighting.is_pickled and sighting.count * share >= sampled
+
+
+def _is_cheap(parcel: Parcel) -> bool:
+    """Return whether a parcel is short, and its pickling runs no code of the program."""
+    packages = {str(kind.__module__).partition(".")[0] for kind in parcel.list_types()}
+    is_standard = packages - {"numpy", "dsm_native"} <= sys.stdlib_module_names
+    return is_standard and parcel.stream_bytes < SMALL_STREAM_BYTES
+
+
+def _allows_small_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> bool:
+    with importing:
+        from dsm_native.mp.parcels import Parcel
+        from dsm_native.shipping.sharing import is_mutable
+
+    if isinstance(packed, Parcel):
+        reducer = packed.reducer
+        if packed.stream_bytes > SMALL_STREAM_BYTES or packed.is_single_use:
+            return False
+        if reducer.assigns_globals:
+            return False
+        parcelled = [*parcelled, *reducer.carried.values()]
+    if is_mutable((*parcelled, *rare), _is_numeric_array):
+        return False
+    return not any(map(_is_large, rare))
+
+
+def _is_large(value: Any) -> bool:
+    """Return whether an object without mutable state may be large."""
+    if _is_numeric_array(value):
+        return bool(value.nbytes > SMALL_BYTES)
+    return type(value) in (str, bytes, tuple, frozenset) and sys.getsizeof(value) > SMALL_BYTES

@@ -1,0 +1,184 @@
+"""A map pickles its callable and its repeated objects once, and chooses the size of its chunks."""
+
+import gc
+import itertools
+import operator
+import os
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pool_calls as calls
+import pytest
+import troubled_calls as troubled
+from processes import eventually
+
+from dsm_native import mp
+
+FORK = mp.get_context("fork")
+SIZE = 1 << 20
+RETAINED = []
+
+
+@pytest.fixture
+def pool():
+    with FORK.Pool(2) as opened:
+        yield opened
+
+
+class Model:
+    pickles = 0
+
+    def __init__(self, size):
+        self.weights = np.zeros(size, "u1")
+
+    def __getstate__(self):
+        Model.pickles += 1
+        return vars(self)
+
+    def spoil(self, _):
+        self.weights += 1
+        return int(self.weights[-1])
+
+
+STYLES = {
+    "method": lambda pool, model: pool.map(model.spoil, range(12), chunksize=3),
+    "lambda": lambda pool, model: pool.map(lambda x: model.spoil(x), range(12), chunksize=3),
+    "imap": lambda pool, model: pool.imap(partial(Model.spoil, model), range(12), 3),
+    "starmap": lambda pool, model: pool.starmap(Model.spoil, [(model, n) for n in range(12)], 3),
+}
+
+
+@pytest.mark.parametrize("size", [10, SIZE])
+@pytest.mark.parametrize("style", STYLES)
+def test_object_is_pickled_once_and_each_chunk_gets_a_fresh_copy(pool, style, size):
+    Model.pickles, model = 0, Model(size)
+    assert list(STYLES[style](pool, model)) == [1, 2, 3] * 4
+    assert (Model.pickles, model.weights.any()) == (1, False)
+    assert size < pool.report().bytes_sent < size + 20_000
+
+
+def test_executor_sends_a_repeated_argument_once():
+    with FORK.ProcessPoolExecutor(2) as executor:
+        results = executor.map(Model.spoil, itertools.repeat(Model(SIZE)), range(9))
+        assert list(results) == [1] * 9
+    assert executor.report().bytes_sent < 1.1 * SIZE
+
+
+def test_waiting_lambdas_share_one_file_for_an_unchanged_array(pool, tmp_path):
+    array, gates = np.zeros(SIZE, "u1"), pool.map_async(calls.block, [tmp_path / "a"])
+    results = [pool.apply_async(lambda: (gates_open(tmp_path), array[-1])[1]) for _ in range(5)]
+    array[-1] = 7
+    results.append(pool.apply_async(lambda: array[-1]))
+    assert pool.report().bytes_sent < 2.1 * SIZE
+    eventually((tmp_path / "a").exists, "the gate closes")
+    (tmp_path / "a").unlink()
+    (tmp_path / "open").touch()
+    assert ([result.get() for result in results], gates.get()) == ([0] * 5 + [7], [None])
+
+
+def gates_open(folder):
+    eventually((folder / "open").exists, "the test opens the gate")
+
+
+def test_object_of_both_the_callable_and_the_items_stays_one(pool):
+    table = {"rows": np.zeros(SIZE)}
+    assert pool.map(partial(operator.is_, table), [table, {}]) == [True, False]
+
+
+def test_generator_may_refill_an_array_of_the_callable(pool):
+    array = np.zeros(SIZE, "u1")
+
+    def refill():
+        for number in range(5):
+            array[:] = number
+            yield array
+
+    assert [one[0] for one in pool.imap(partial(np.maximum, array), refill())] == [*range(5)]
+
+
+def retain(array, number):
+    array[0] = number
+    RETAINED.append(array)
+    return len(os.listdir("/proc/self/fd"))
+
+
+def read_retained():
+    return [(array[0], array[-1]) for array in RETAINED]
+
+
+def test_task_may_retain_its_copy_after_the_file_is_freed():
+    gc.collect()
+    before = calls.measure_memory_files()
+    with FORK.Pool(1, memory_limit="20MB") as pool:
+        assert len({*pool.map(partial(retain, np.ones(32 * SIZE, "u1")), range(3))}) == 1
+        eventually(lambda: calls.measure_memory_files() < before + SIZE, "the file is closed")
+        pool.map(partial(np.take, np.full(32 * SIZE, 9, "u1")), range(3))
+        assert pool.apply(read_retained) == [(0, 1), (1, 1), (2, 1)]
+
+
+def test_replacement_does_not_keep_the_file_open():
+    with FORK.Pool(1, maxtasksperchild=1) as pool:
+        pool.map(partial(np.take, np.ones(8 * SIZE, "u1")), range(3), 1)
+        assert pool.apply(calls.measure_memory_files) < calls.measure_memory_files() + SIZE
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_worker_that_cannot_open_the_file_gets_a_copy(returns):
+    with FORK.Pool(1, troubled.leave_descriptors, [-100]) as pool:
+        results = pool.map(Model(SIZE).spoil, range(6), 3, return_exceptions=returns)
+    assert results == [1, 2, 3] * 2
+    assert pool.report().bytes_sent > 3 * SIZE
+
+
+def send_number(connection, number):
+    connection.send(number)
+
+
+def test_callable_with_a_connection_is_pickled_for_each_chunk(pool):
+    reader, writer = mp.Pipe(False)
+    with reader, writer:
+        pool.map(partial(send_number, writer), range(5), 1)
+        assert sorted(reader.recv() for _ in range(5)) == [*range(5)]
+    mp.resource_sharer.stop()
+
+
+def ignore(*_):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("shared", "chunks"),
+    [
+        (3, 125),
+        (Path("out"), 125),
+        (np.zeros(SIZE), 125),
+        ((np.zeros(3), "text"), 125),
+        ([], 8),
+        (Model(3), 8),
+        (bytes(SIZE), 8),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+@pytest.mark.parametrize("place", ["partial", "closure", "items"])
+def test_chunks_are_small_unless_they_share_state_or_a_large_pickle(pool, shared, chunks, place):
+    if place == "items":
+        pool.starmap(ignore, [(number, shared) for number in range(1000)])
+    else:
+        pool.map(
+            partial(ignore, shared) if place == "partial" else lambda _: id(shared), range(1000)
+        )
+    assert pool.report().chunks == chunks
+
+
+def test_recycling_pool_keeps_the_standard_chunks():
+    with FORK.Pool(2, maxtasksperchild=100) as pool:
+        pool.map(abs, range(1000))
+    assert pool.report().chunks == 8
+
+
+def test_report_names_freeze_if_unpickling_dominates(pool):
+    assert "freeze" not in str(pool.report())
+    table = {str(number): number for number in range(100_000)}
+    pool.map(table.get, range(40), 1)
+    assert "freeze" in str(pool.report())
