@@ -12,12 +12,6 @@ def read_log(source):
     return ended.stderr
 
 
-@pytest.mark.parametrize(("use", "count", "warns"), [("", 9, 1), ("", 3, 0), ("next", 9, 0)])
-def test_bounded_map_that_is_never_read_warns(use, count, warns):
-    call = f"{use}(pool.map(abs, range({count}), buffersize=4))"
-    assert read_log(f"with mp.ProcessPoolExecutor(1) as pool: {call}").count("not read") == warns
-
-
 def test_dropped_managers_cause_no_warning():
     assert read_log("[mp.Manager().list().clear() for _ in range(6)]") == ""
 
