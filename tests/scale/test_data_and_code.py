@@ -157,7 +157,7 @@ def test_new_executor_runs_a_module_that_was_edited_on_the_host(hosts, tmp_path)
             assert set(pool.map(read, range(8))) == {rate}
 
 
-def test_node_that_cannot_restart_warns_of_an_edit_and_continues(name, tmp_path, capfd):
+def test_node_that_cannot_restart_refuses_a_task_after_an_edit(name, tmp_path):
     def read():
         sys.path.append(str(tmp_path))
         return importlib.import_module("fixed_rates").RATE
