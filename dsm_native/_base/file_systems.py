@@ -10,6 +10,7 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from contextlib import suppress
 
+from dsm_native._base.locked_files import close_unlocked, retain_if_locked
 from dsm_native._native.arrays.files import OwnedDescriptor, fetch_status, read_file_system_type
 
 _OVERLAY = 0x794C7630
@@ -102,4 +103,5 @@ def refresh_status(path: str) -> None:
     except OSError:  # a sandbox may refuse `statx`, and `open` also asks the server
         if os.path.isfile(path) or os.path.isdir(path):
             with suppress(OSError):
-                os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+                retain_if_locked(OwnedDescriptor(os.open(path, os.O_RDONLY | os.O_NONBLOCK)))
+                close_unlocked()

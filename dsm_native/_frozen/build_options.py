@@ -38,4 +38,5 @@ class BuildOptions:
 
     def match(self, manifest: dict[str, Any]) -> bool:
         """Return whether a file was built with these options. An older one has no `stream`."""
-        return all(manifest.get(name) == value for name, value in self.describe().items())
+        described = self.describe()
+        return [*map(manifest.get, described)] == [*described.values()]

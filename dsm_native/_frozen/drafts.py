@@ -26,6 +26,7 @@ from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.threads import sleep
 from dsm_native._base.work_folders import create_locks, remove_empty_work_folder
 from dsm_native._frozen.nfs_files import Replacement, may_have_remote_readers
+from dsm_native._frozen.source_access import Access
 from dsm_native._native.arrays.files import may_chown
 from dsm_native.exceptions import UsageError
 
@@ -55,7 +56,7 @@ class _NoLocksError(Exception):
 class Draft:
     """An empty file that only this thread may write, and that can replace its target."""
 
-    def __init__(self, descriptor: int, path: str, target: str) -> None:
+    def __init__(self, descriptor: int, path: str, target: str, access: Access) -> None:
         self.descriptor, self.path, self._target = descriptor, path, target
         new = os.fstat(descriptor)
         self._mode, self._old_inode = new.st_mode & 0o666, None
@@ -66,6 +67,13 @@ class Draft:
             self._mode, self._old_inode = old.st_mode & 0o666, old.st_ino
             if old.st_gid != new.st_gid and may_chown():
                 os.fchown(descriptor, -1, old.st_gid)
+        self._mode &= access.mode
+        if access.group not in (None, os.fstat(descriptor).st_gid):
+            self._mode &= 0o600
+            if self._old_inode is None and may_chown():
+                with contextlib.suppress(OSError):  # this user is not in the group of the sources
+                    os.fchown(descriptor, -1, access.group or 0)
+                    self._mode = new.st_mode & access.mode
         self._set_mode(self._mode | 0o600)  # a private file stays private
         # For mappings. A forked child inherits them, and one of `descriptor` would hold the lock.
         self.unlocked = move_above_streams(os.open(path, os.O_RDONLY | os.O_NOFOLLOW))
@@ -112,10 +120,10 @@ class Draft:
 
 
 @contextlib.contextmanager
-def claim_draft(path: str, is_build: bool = False) -> Iterator[Draft | None]:
+def claim_draft(path: str, access: Access | None = None) -> Iterator[Draft | None]:
     """Give the draft of a file, or wait until another writer has finished and give None.
 
-    A symbolic link stays, and its target is replaced.
+    A symbolic link stays, and its target is replaced. Only a call with `build` passes `access`.
     """
     target = os.path.realpath(path)
     with contextlib.suppress(FileNotFoundError):
@@ -125,22 +133,23 @@ def claim_draft(path: str, is_build: bool = False) -> Iterator[Draft | None]:
             )
     if (user := (threading.get_ident(), target)) in _open.copy().values():
         raise UsageError(f"cannot write {path!r} within its own `build`; return the value instead")
-    if (is_shared := not is_local(folder := os.path.dirname(target))) and is_build:
+    if (is_shared := not is_local(folder := os.path.dirname(target))) and access is not None:
         create_locks(folder)
+    access = access or Access()
     with contextlib.ExitStack() as stack:
         try:
             claim = _claim_own if is_shared else _claim_fixed
-            draft = stack.enter_context(claim(target, user))
+            draft = stack.enter_context(claim(target, user, access))
         except _NoLocksError:
-            draft = stack.enter_context(_claim_own(target, user))
+            draft = stack.enter_context(_claim_own(target, user, access))
         yield draft
 
 
 @contextlib.contextmanager
-def _claim_fixed(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
+def _claim_fixed(target: str, user: tuple[int, str], access: Access) -> Iterator[Draft | None]:
     folder, name = os.path.split(target)
     location = os.path.join(folder, f".{os.fsdecode(os.fsencode(name)[:_NAME_BYTES_MAX])}.draft")
-    descriptor, is_new = _open_draft(location)
+    descriptor, is_new = _open_draft(location, access.mode)
     if descriptor is None:
         yield None
         return
@@ -157,7 +166,7 @@ def _claim_fixed(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
             raise _NoLocksError from error
         is_locked = True
         if is_new and _has_name(descriptor, location):
-            with contextlib.closing(Draft(descriptor, location, target)) as draft:
+            with contextlib.closing(Draft(descriptor, location, target, access)) as draft:
                 yield draft
         else:
             yield None
@@ -174,7 +183,7 @@ def _claim_fixed(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
 
 
 @contextlib.contextmanager
-def _claim_own(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
+def _claim_own(target: str, user: tuple[int, str], access: Access) -> Iterator[Draft | None]:
     from dsm_native._frozen.shared_drafts import WriterLock, create_draft, lock_draft
 
     lock, has_waited = _poll(lambda: WriterLock(target), target, _SHARED_PAUSE_S_MAX)
@@ -185,10 +194,10 @@ def _claim_own(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
         if has_waited:
             yield None
             return
-        descriptor, location = create_draft(target)
+        descriptor, location = create_draft(target, access.mode)
         _open[descriptor] = user
         location = lock_draft(descriptor, location)
-        with contextlib.closing(Draft(descriptor, location, target)) as draft:
+        with contextlib.closing(Draft(descriptor, location, target, access)) as draft:
             yield draft
     finally:
         if os.getpid() == pid:
@@ -203,11 +212,11 @@ def _claim_own(target: str, user: tuple[int, str]) -> Iterator[Draft | None]:
             lock.release()
 
 
-def _open_draft(location: str) -> tuple[int | None, bool]:
+def _open_draft(location: str, mode: int) -> tuple[int | None, bool]:
     """Return a descriptor, or None if the draft has just vanished, and whether it is new."""
     with contextlib.suppress(FileExistsError):
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
-        return move_above_streams(os.open(location, flags, 0o666)), True
+        return move_above_streams(os.open(location, flags, mode)), True
     flags = os.O_NOFOLLOW | os.O_NONBLOCK
     try:
         try:

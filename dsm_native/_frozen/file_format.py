@@ -14,6 +14,7 @@ import struct
 import sys
 from typing import Any
 
+from dsm_native._base.locked_files import find_retained, retain_if_locked
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor, is_on_nfs
 from dsm_native._native.frozen import frozen
@@ -48,11 +49,17 @@ _FIELDS = {
     "environments": list,
     "is_suspect": bool,
     "code_changed_ns": int | None,
+    "fingerprint": tuple | None,
+    "paths": list | None,
 }
 # For the keys that `save_frozen` and earlier versions omit.
 _DEFAULTS: dict[str, Any] = {"directory": "", "places": [], "modules": [], "environments": []}
-_DEFAULTS |= {"is_suspect": False, "code_changed_ns": None}
+_DEFAULTS |= {"is_suspect": False, "code_changed_ns": None, "fingerprint": None, "paths": None}
 _SOURCE_FIELDS = str, int, int | None, tuple | None
+_PLACE_FIELDS, _FINGERPRINT_FIELDS = (str, int | None), (int, int | None)
+_RECENT_MAX, _RECENT_BYTES_MAX = 32, 1 << 15
+
+_manifests: dict[bytes, dict[str, Any]] = {}  # the recent ones by their bytes, never changed
 
 
 class _MissingFileError(SystemCallError, FileNotFoundError):
@@ -112,8 +119,12 @@ def read_status(path: str, refreshed: set[str] | None = None) -> os.stat_result:
 
 def open_regular(path: str) -> OwnedDescriptor | None:
     """Open a file for reading. Return None for a directory, a pipe or a device."""
-    if not stat.S_ISREG(os.stat(path).st_mode):
+    if not stat.S_ISREG((status := os.stat(path)).st_mode):
         return None
+    return find_retained(status) or _open_for_reading(path)
+
+
+def _open_for_reading(path: str) -> OwnedDescriptor:
     return OwnedDescriptor(move_above_streams(os.open(path, os.O_RDONLY | os.O_NONBLOCK)))
 
 
@@ -123,13 +134,15 @@ def _open_current(location: str, may_build: bool) -> tuple[OwnedDescriptor | Non
         if not stat.S_ISREG((status := os.stat(location)).st_mode):
             return None, None
         if not is_on_nfs(location, status.st_dev):
-            number = os.open(location, os.O_RDONLY | os.O_NONBLOCK)
-            return OwnedDescriptor(move_above_streams(number)), None
-    except FileNotFoundError:  # NFS also caches that a name is missing
+            return _open_for_reading(location), None
+    except FileNotFoundError:  # NFS caches that a name is missing, and a writer may have moved it
+        from dsm_native._base.work_folders import has_locks
+
         folder = os.path.realpath(location)
         while not os.path.exists(folder):
             folder = os.path.dirname(folder)
-        if not is_on_nfs(folder, os.stat(folder).st_dev):
+        is_shared = has_locks(os.path.dirname(os.path.realpath(location)))
+        if not is_shared and not is_on_nfs(folder, os.stat(folder).st_dev):
             raise
     from dsm_native._frozen.nfs_files import open_held
 
@@ -162,13 +175,14 @@ class FrozenFile:
         )
         if descriptor is None or not stat.S_ISREG((status := os.fstat(descriptor.number)).st_mode):
             raise self._refuse_foreign()
-        self._descriptor, self._length = descriptor, status.st_size
-        start, self.code = self._read_header()
+        self._descriptor, self._length, self.status = descriptor, status.st_size, status
+        try:
+            start, self.code = self._read_header()
+        except (UsageError, CorruptError):  # it may be a database of the program
+            retain_if_locked(descriptor)
+            raise
         data = os.pread(descriptor.number, min(self._length - start, _MANIFEST_BYTES_MAX), start)
-        image = frozen.open_image(data, False, path)
-        if not image.is_plain:
-            raise self._fail("the manifest is malformed")
-        self.manifest: dict[str, Any] = self._check_manifest(frozen.read_root(image))
+        self.manifest = _manifests.get(data) or self._parse_manifest(data)
 
     def _fail(self, cause: str) -> CorruptError:
         return CorruptError(
@@ -209,22 +223,35 @@ class FrozenFile:
             raise self._fail("the header is corrupt")
         return start, code
 
-    def _check_manifest(self, view: Any) -> dict[str, Any]:
-        manifest: dict[str, Any] = frozen.thaw_view(view)
+    def _parse_manifest(self, data: bytes) -> dict[str, Any]:
+        image = frozen.open_image(data, False, self.path)
+        if not image.is_plain:
+            raise self._fail("the manifest is malformed")
+        manifest: dict[str, Any] = frozen.thaw_view(frozen.read_root(image))
         if type(manifest) is dict:
             manifest = _DEFAULTS | manifest
-        if not (
-            type(manifest) is dict
-            and all(isinstance(manifest.get(name, ...), kind) for name, kind in _FIELDS.items())
-            and all(type(name) is str for name in (*manifest["main_names"], *manifest["exclude"]))
-            and all(_has_types(source, _SOURCE_FIELDS) for source in manifest["sources"])
-            and len(manifest["places"]) in (0, len(manifest["sources"]))
-            and all(_has_types(place, (str, int | None)) for place in manifest["places"])
-            and all(_has_types(module, (str, str, tuple)) for module in manifest["modules"])
-            and all(_has_types(module[2], _SOURCE_FIELDS) for module in manifest["modules"])
-        ):
+        if type(manifest) is not dict or not _is_well_formed(manifest):
             raise self._fail("the manifest is malformed")
+        if len(_manifests) >= _RECENT_MAX:
+            _manifests.clear()
+        if len(data) <= _RECENT_BYTES_MAX:
+            _manifests[data] = manifest
         return manifest
+
+    def count_sources(self) -> int:
+        """Return the number of sources, including the modules."""
+        return len(self.manifest["sources"]) + len(self.manifest["modules"])
+
+    def has_items(self) -> bool:
+        """Return whether the value is an object, or a container that is not empty."""
+        if self.manifest["pickle"] is not None:
+            return True
+        section = self._cut(self.map(readahead=False), self.manifest["image"])
+        return bool(frozen.read_root(frozen.open_image(section, False, self.path)))
+
+    def update_status(self, location: str) -> None:
+        """Follow a draft that has been renamed."""
+        self.location, self.status = location, os.fstat(self._descriptor.number)
 
     def verify(self) -> None:
         """Raise CorruptError unless all bytes are as they were written."""
@@ -288,6 +315,29 @@ class FrozenFile:
         if code is not None and frozen.hash_bytes(part) != code:
             raise self._fail(f"the section at {start:,} does not match its checksum")
         return part
+
+
+def _is_well_formed(manifest: dict[str, Any]) -> bool:
+    if not manifest.keys() >= _FIELDS.keys():
+        return False
+    if not all(map(isinstance, map(manifest.get, _FIELDS), _FIELDS.values())):
+        return False
+    sources, modules, paths = manifest["sources"], manifest["modules"], manifest["paths"]
+    for items, kinds in (
+        (sources, _SOURCE_FIELDS),
+        (manifest["places"], _PLACE_FIELDS),
+        (modules, (str, str, tuple)),
+        ((module[2] for module in modules), _SOURCE_FIELDS),
+        ([manifest["fingerprint"] or (0, 0)], _FINGERPRINT_FIELDS),
+    ):
+        for item in items:
+            if not _has_types(item, kinds):
+                return False
+    return (
+        {*map(type, (*manifest["main_names"], *manifest["exclude"]))} <= {str}
+        and len(manifest["places"]) in (0, len(sources))
+        and (paths is None or len(paths) == len(sources))
+    )
 
 
 def _has_types(items: Any, kinds: tuple[Any, ...]) -> bool:

@@ -6,7 +6,7 @@ import errno
 import gc
 import mmap
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, suppress
 from typing import Any
 
@@ -17,7 +17,6 @@ from dsm_native._frozen.definitions import find_definitions
 from dsm_native._frozen.drafts import Draft
 from dsm_native._frozen.file_format import FORMAT, HEADER, HEADER_BYTES, MAGIC, hash_file
 from dsm_native._frozen.file_objects import join_object, split_object
-from dsm_native._frozen.fullness import has_lost_data
 from dsm_native._frozen.streams import open_stream
 from dsm_native._frozen.unpickling import check_complete
 from dsm_native._native.frozen import frozen
@@ -126,12 +125,11 @@ class Contents:
         return frozen.list_globals(self._image, self._pickle) if self._needs_pickle else set()
 
     def is_empty(self) -> bool:
-        """Return whether the value is a frozen container without items."""
-        return self._pickle is None and not frozen.read_root(frozen.open_image(self._image, True))
-
-    def has_lost_data(self, load_old: Callable[[], Any]) -> bool:
-        """Return whether the value is emptier than an earlier one."""
-        return has_lost_data(self._value, load_old)
+        """Return whether the value is a container without items."""
+        is_container = isinstance(self._value, frozen.View | Collection)
+        with suppress(TypeError):  # an array without dimensions has no length
+            return is_container and len(self._value) == 0
+        return False
 
     def finish(self, origin: dict[str, Any]) -> None:
         """Write the other sections, a manifest that includes `origin`, and the header."""

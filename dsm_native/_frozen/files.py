@@ -8,16 +8,20 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
 
 from dsm_native._base.log import inform, warn
 from dsm_native._frozen.build_options import BuildOptions
+from dsm_native._frozen.file_checks import verify_once
 from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
+from dsm_native._frozen.file_origins import Origin, read_origin, remove_origin
+from dsm_native._frozen.proofs import Proofs
 from dsm_native._frozen.sources import (
-    Comparison,
     Record,
     Source,
     discard_changed,
+    find_change,
     inspect_sources,
     record_sources,
 )
@@ -34,6 +38,7 @@ from dsm_native.exceptions import (
 if TYPE_CHECKING:
     from dsm_native._frozen.drafts import Draft
     from dsm_native._frozen.file_writer import Contents
+    from dsm_native._frozen.source_access import Access
 
 _STALE_RETRIES = 3
 
@@ -41,10 +46,6 @@ K = TypeVar("K")
 T = TypeVar("T")
 _Sources: TypeAlias = AnyPath | Iterable[AnyPath]
 _Progress: TypeAlias = bool | Callable[[int], object] | None
-
-
-class _EmptyBuildError(Exception):
-    """Stops a build whose empty result would replace data."""
 
 
 def save_frozen(
@@ -78,13 +79,11 @@ def save_frozen(
         UsageError: If `stream` is combined with `attributes`, or its value is not iterable.
         SystemCallError: If the file cannot be written. An earlier file stays intact.
     """
-    from contextlib import ExitStack
-
     from dsm_native._frozen.drafts import claim_draft
     from dsm_native._frozen.file_writer import write_draft
 
     path, options = parse_path("path", path), BuildOptions(attributes, exclude, stream, progress)
-    explaining = ExplainingErrors("save", path)
+    explaining, location = ExplainingErrors("save", path), _make_absolute(path)
     with ExitStack() as stack:
         with explaining:
             while (draft := stack.enter_context(claim_draft(path))) is None:
@@ -92,42 +91,52 @@ def save_frozen(
         write_draft(draft, explaining, value, options, lambda _: {"version": None, "sources": []})
         with explaining:
             draft.flush()
-            draft.publish()
+            _publish(draft, location, path)
+
+
+def _publish(draft: Draft, location: str, path: str) -> FrozenFile:
+    """Put a flushed draft in the place of the file, and record that this copy is intact."""
+    file = FrozenFile(draft.path, path)
+    draft.publish()
+    remove_origin(location)
+    file.update_status(location)
+    verify_once(file, is_intact=True)
+    return file
 
 
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], Mapping[K, T] | Iterable[tuple[K, T]]],
     stream: type[dict[Any, Any]], sources: _Sources = (), version: str | None = None,
-    allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+    allow_pickle: bool = False, verify: bool | None = None, progress: _Progress = False,
     by_path: bool = False, readahead: bool = True,
 ) -> FrozenDict[K, T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], Iterable[T]],
     stream: type[list[Any]], sources: _Sources = (), version: str | None = None,
-    allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+    allow_pickle: bool = False, verify: bool | None = None, progress: _Progress = False,
     by_path: bool = False, readahead: bool = True,
 ) -> FrozenList[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], Iterable[T]],
     stream: type[set[Any]], sources: _Sources = (), version: str | None = None,
-    allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+    allow_pickle: bool = False, verify: bool | None = None, progress: _Progress = False,
     by_path: bool = False, readahead: bool = True,
 ) -> FrozenSet[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], dict[K, T]], attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    allow_pickle: bool = False, verify: bool | None = None, stream: None = None,
     progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> FrozenDict[K, T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], list[T]], attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    allow_pickle: bool = False, verify: bool | None = None, stream: None = None,
     progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> FrozenList[T]: ...  # fmt: skip
 @overload
@@ -135,21 +144,21 @@ def open_frozen(
     path: AnyPath, *, build: Callable[[], set[T] | frozenset[T]],
     attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    allow_pickle: bool = False, verify: bool | None = None, stream: None = None,
     progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> FrozenSet[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], T], attributes: bool = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    allow_pickle: bool = False, verify: bool | None = None, stream: None = None,
     progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> T: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: None = None, attributes: bool = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False, stream: type | None = None,
+    allow_pickle: bool = False, verify: bool | None = None, stream: type | None = None,
     progress: _Progress = False, by_path: bool = False, readahead: bool = True,
 ) -> Any: ...  # fmt: skip
 def open_frozen(
@@ -161,7 +170,7 @@ def open_frozen(
     attributes: bool = False,
     exclude: Iterable[str] = (),
     allow_pickle: bool = False,
-    verify: bool = False,
+    verify: bool | None = None,
     stream: type | None = None,
     progress: _Progress = False,
     by_path: bool = False,
@@ -174,18 +183,20 @@ def open_frozen(
 
     Args:
         path: The frozen file. No other kind of file is ever replaced.
-        build: A function without arguments that returns the value.
+        build: A function without arguments that returns the value. The file is out of date after
+            an edit of it, or of the program's functions, classes and constants that it uses.
         sources: The files and directories that `build` reads. The frozen file is out of date if a
-            file among them has changed, moved, appeared or vanished. Add `__file__` to include the
-            code of `build`. The modules that define stored classes count without being listed.
-        version: The file is out of date if it was built with another string. Without `build`, only
-            the `sources` and the `version` that you pass are checked.
+            file among them has changed, appeared or vanished, or is passed by another path. The
+            modules that define stored classes count without being listed.
+        version: A string that stands for the code of `build` and for the paths of the sources. The
+            file is out of date if it was built with another one. Without `build`, only the
+            `sources` and the `version` that you pass are checked.
         attributes: Passed to `freeze` with the result of `build`. A change causes a new build.
         exclude: Passed to `freeze` with the result of `build`. A change causes a new build.
         allow_pickle: Whether the file may hold any instance, and so run any code. Built-in
             containers and scalars, numeric arrays, dates, `Decimal` and `UUID` do not need it.
-        verify: Whether to check all bytes first. Otherwise each block is checked at its first read,
-            except for the elements of large arrays.
+        verify: Whether to check all bytes first. By default, each copy of the file is checked once.
+            With False, reads check each block, except for the elements of large arrays.
         stream: `dict`, `list` or `set`, if `build` returns an iterable of the items. As with
             `save_frozen`, the file may then exceed the memory. A change causes a new build.
         progress: True to show a bar during a streamed build, or a function as for `save_frozen`.
@@ -200,6 +211,7 @@ def open_frozen(
     Raises:
         FileNotFoundError: If a source is missing, or the file is and there is no `build`.
         UsageError: If the file is not a frozen file, or is out of date and there is no `build`.
+            Also if only code has changed, and `build` now returns an empty container.
         CorruptError: If the file is truncated or corrupt, and there is no `build`.
         NewerFormatError: If only a later release can read the file.
         ValueTypeError: If the file needs `allow_pickle`.
@@ -219,25 +231,30 @@ def open_frozen(
     request.options = BuildOptions(attributes, exclude, stream, progress)
     request.allow_pickle, request.verify = allow_pickle, verify
     request.by_path, request.readahead = by_path, readahead
-    request.has_iterator = isinstance(sources, Iterator)
+    request.listing = sources
     return _retry_stale(request.open) if build is None else request.open_or_build(build)
 
 
-def _parse_sources(sources: Any) -> list[str]:
-    if is_path(sources):
+def _parse_sources(sources: Any) -> dict[str, str]:
+    """Return each source as it was passed, by its absolute path."""
+    if type(sources) is not list and is_path(sources):
         sources = [sources]
     if not isinstance(sources, Iterable):
         raise ArgumentTypeError(f"sources must be a list of paths, not {sources!r}")
-    return [_make_absolute(parse_path("a source", path)) for path in sources]
+    return {_make_absolute(path := parse_path("a source", it)): path for it in sources}
 
 
 def _make_absolute(path: str) -> str:
     """`build` may change the working directory. `abspath` would misread `link/..`."""
-    return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)
+    return path if path.startswith("/") else f"{os.getcwd().removesuffix('/')}/{path}"
 
 
-def _list_places(sources: list[Source]) -> list[tuple[str, int | None]]:
-    return [(os.path.normpath(source.path), source.layout) for source in sources]
+def _find_inner_move(sources: list[Source], manifest: dict[str, Any]) -> str | None:
+    """The paths within a directory are a part of its content."""
+    for source in sources if manifest["places"] else ():
+        if source.layout is not None and all(it[1] != source.layout for it in manifest["places"]):
+            return f"a file has moved within {source.path!r}"
+    return None
 
 
 def _retry_stale(read: Callable[[], T]) -> T:
@@ -251,40 +268,31 @@ def _retry_stale(read: Callable[[], T]) -> T:
     return read()
 
 
-def _list_build_failures() -> tuple[type[BaseException], ...]:
-    """A `build` may exit without its input, but the exit of a signal handler must take effect."""
-    import signal
-
-    handlers = filter(callable, map(signal.getsignal, signal.valid_signals()))
-    has_handler = any(it is not signal.default_int_handler for it in handlers)
-    return (Exception,) if has_handler else (Exception, SystemExit)
-
-
 class _Request:
     """One call of `open_frozen`."""
 
     options: BuildOptions
     allow_pickle: bool
-    verify: bool
+    verify: bool | None
     by_path: bool
     readahead: bool
-    has_iterator: bool  # whether `sources` is an iterator, which `build` would find empty
+    listing: object  # the argument `sources`
+    _origin: Origin
 
-    def __init__(self, path: str, sources: list[str], version: str | None) -> None:
+    def __init__(self, path: str, sources: dict[str, str], version: str | None) -> None:
         self._path, self._location = path, _make_absolute(path)
         self._sources, self._version = sources, version and str.__str__(version)
-        self._directory = os.path.dirname(os.path.normpath(self._location))
         self._reason = ""  # for which the last check has called for a build
-        # That check has found either a file that cannot be loaded, or one that may still serve.
+        # That check may have found a file that cannot be loaded, or whose data is still current.
         self._failure: Exception | None = None
-        self._fallback: tuple[FrozenFile, str] | None = None
-        self._foreign: dict[str, Any] | None = None  # its manifest, if only the modules differ
+        self._of_other_code: FrozenFile | None = None
+        self._foreign: dict[str, Any] | None = None  # its manifest, if the modules differ
 
     def open(self) -> Any:
         """Return the value of a file that must be current."""
         with ExplainingErrors("open", self._path):
             file = FrozenFile(self._location, self._path)
-            if change := self._find_change(file, can_build=False):
+            if change := self._find_passed_change(file):
                 raise UsageError(
                     f"cannot open the frozen file {self._path!r}: {change}; pass `build` to build "
                     "it again"
@@ -293,56 +301,74 @@ class _Request:
 
     def open_or_build(self, build: Callable[[], Any]) -> Any:
         """Return the value, after this process or another one has built a current file."""
+        self._origin = Origin(build, self._sources)
         while not (found := self._try_current()):
             if found := self._try_build(build):
                 break
         return found[0]
 
-    def _find_change(self, file: FrozenFile, can_build: bool) -> str | None:
+    def _find_passed_change(self, file: FrozenFile) -> str | None:
+        """Check only the arguments that a call without `build` has passed."""
         manifest = file.manifest
-        if manifest["version"] != self._version and (can_build or self._version is not None):
+        if self._version not in (None, manifest["version"]):
             return f"it has version {manifest['version']!r} instead of {self._version!r}"
-        if can_build and not self.options.match(manifest):
-            return "it was built with other options"
+        if not self._sources:
+            return None
         sources = inspect_sources(self._sources, self._location, manifest)
-        comparison = Comparison(self._location)
-        if change := comparison.find_change(sources, manifest["sources"], is_complete=can_build):
+        change = find_change(sources, manifest["sources"], proofs := Proofs(self._location))
+        proofs.save(file.count_sources())
+        return change or _find_inner_move(sources, manifest)
+
+    def _find_change(self, file: FrozenFile) -> str | None:
+        manifest, proofs = file.manifest, Proofs(self._location)
+        if manifest["version"] != self._version:
+            return f"it has version {manifest['version']!r} instead of {self._version!r}"
+        if not self.options.match(manifest):
+            return "it was built with other options"
+        if manifest["is_suspect"]:
+            return "it is empty, and was built with an iterator as `sources`"
+        sources = inspect_sources(self._sources, self._location, manifest)
+        if len(sources) != len(records := manifest["sources"]):
+            return f"it was built from {len(records)} sources instead of {len(sources)}"
+        origin = read_origin(file)
+        paths = origin["paths"] if origin else self._origin.infer_paths(file, sources)
+        if self._version is None and (change := self._origin.find_move(sources, paths)):
             return change
-        change = self._find_move(manifest, sources, can_build)
-        if not change and can_build and self.allow_pickle and manifest["modules"]:
+        if change := _find_inner_move(sources, manifest):
+            return change
+        if change := find_change(sources, records, proofs):
+            data = [index for index, path in enumerate(paths) if path is not None]
+            if len(data) == len(paths) or find_change(
+                [sources[it] for it in data], [records[it] for it in data], proofs
+            ):
+                return change
+        if change := change or self._find_code_change(file, origin, proofs):
+            self._of_other_code = self._of_other_code or file
+            return change
+        if origin is None and self._version is None:
+            self._origin.adopt(file, paths)
+        proofs.save(file.count_sources())
+        return None
+
+    def _find_code_change(
+        self, file: FrozenFile, origin: dict[str, Any] | None, proofs: Proofs
+    ) -> str | None:
+        manifest = file.manifest
+        if self.allow_pickle and manifest["modules"]:
             from dsm_native._frozen.source_modules import find_module_change
 
-            if change := find_module_change(manifest["modules"], comparison):
+            if change := find_module_change(manifest["modules"], proofs):
                 self._foreign = self._foreign or manifest
-        if not change and can_build and manifest["code_changed_ns"] is not None:
+                return change
+        if manifest["code_changed_ns"] is not None:
             from dsm_native._frozen.old_code import has_newer_code
 
             if has_newer_code(self._location, manifest["code_changed_ns"]):
-                change = "it was built by a process that may have run older code"
-        if can_build and manifest["is_suspect"] and not self.has_iterator:
-            change = "it is empty, and was built with an iterator as `sources`"
-        if change:
-            self._fallback = self._fallback or (file, change)
-        else:
-            comparison.save_proofs(len(manifest["sources"]) + len(manifest["modules"]))
-        return change
-
-    def _find_move(
-        self, manifest: dict[str, Any], sources: list[Source], can_build: bool
-    ) -> str | None:
-        if not (old := manifest["places"]) or old == (new := _list_places(sources)):
-            return None
-        layouts = {None, *(layout for _, layout in old)}
-        for path, layout in new:
-            if layout not in layouts:
-                return f"a file has moved within {path!r}"
-        if not can_build:
-            return None
-        from dsm_native._frozen.source_moves import find_moved
-
-        moves = [(before[0], after[0]) for before, after in zip(old, new, strict=True)]
-        moved = find_moved((manifest["directory"], self._directory), moves)
-        return moved and f"a source has moved to {moved!r}"
+                return "it was built by a process that may have run older code"
+        recorded = origin and origin["fingerprint"]
+        if recorded and not self._origin.has_same_code(file, recorded, proofs):
+            return "`build`, or a function, class or constant that it uses, has changed"
+        return None
 
     def _find_spare(self) -> FrozenFile | None:
         if self._foreign is None:
@@ -350,19 +376,21 @@ class _Request:
         from dsm_native._frozen.spares import open_spares
 
         spares = open_spares(self._location, self._path)
-        return next((it for it in spares if not self._find_change(it, can_build=True)), None)
+        return next((it for it in spares if not self._find_change(it)), None)
 
-    def _load(self, file: FrozenFile, location: str | None = None) -> Any:
+    def _load(self, file: FrozenFile, is_own: bool = False) -> Any:
         with ExplainingErrors("open", self._path):
             if self.verify:
                 file.verify()
+            elif self.verify is None and not is_own:
+                verify_once(file)
             memory = file.map(self.readahead)
         image = file.open_image(memory, self.allow_pickle)
         if self.by_path:
             from dsm_native._frozen.path_references import refer_to_file
 
-            options = self.allow_pickle, self.readahead
-            image.reference = refer_to_file(file, location or file.location, *options)
+            options = self.allow_pickle, self.readahead, self.verify is None or bool(self.verify)
+            image.reference = refer_to_file(file, *options)
         return file.load(memory, image, self.allow_pickle)
 
     def _try_current(self) -> list[Any]:
@@ -370,7 +398,7 @@ class _Request:
         return _retry_stale(self._find_current)
 
     def _find_current(self) -> list[Any]:
-        self._failure = self._fallback = self._foreign = None
+        self._failure = self._of_other_code = self._foreign = None
         self._reason = "it is missing"
         try:
             with ExplainingErrors("open", self._path):
@@ -378,7 +406,7 @@ class _Request:
                     file = FrozenFile(self._location, self._path, may_build=True)
                 except FileNotFoundError:
                     return []
-                if change := self._find_change(file, can_build=True):
+                if change := self._find_change(file):
                     self._reason = change
                     if (spare := self._find_spare()) is None:
                         return []
@@ -398,8 +426,6 @@ class _Request:
 
     def _try_build(self, build: Callable[[], Any]) -> list[Any]:
         """Return a list with the value, or an empty one after waiting for another process."""
-        from contextlib import ExitStack
-
         from dsm_native._frozen.build_memory import read_private_bytes, release_growth
         from dsm_native._frozen.drafts import claim_draft
 
@@ -407,91 +433,78 @@ class _Request:
         with ExitStack() as stack:
             try:
                 with explaining:
-                    draft = stack.enter_context(claim_draft(self._location, is_build=True))
+                    access = _retry_stale(self._find_access)
+                    draft = stack.enter_context(claim_draft(self._location, access))
                     if draft is None:
                         stack.close()
                         return []
             except PermissionError as error:
-                return [self._load_fallback(error)]
+                if self._failure is not None:
+                    raise self._failure from error
+                error.add_note(f"the file must be built, because {self._reason}")
+                raise
             if found := self._try_current():  # another process has just finished
                 return found
             started, reason = time.monotonic(), self._report_failure() or self._reason
             inform("open_frozen() builds %r, because %s", self._path, reason)
             bytes_before = read_private_bytes()
-            if found := self._write(draft, build):
-                return found
+            self._write(draft, build)
             with explaining:
                 draft.flush()
             # Another host may have finished first. Its jobs could lose a file that we replace.
             if not (draft.is_overtaken() and (found := self._try_current())):
                 with explaining:
-                    file = FrozenFile(draft.path, self._path)
-                    draft.publish()
+                    file = _publish(draft, self._location, self._path)
         release_growth(bytes_before)
         seconds = time.monotonic() - started
         inform("open_frozen() has built %r in %.2f s, because %s", self._path, seconds, reason)
-        return found or [self._load(file, self._location)]
+        return found or [self._load(file, is_own=True)]
 
-    def _write(self, draft: Draft, build: Callable[[], Any]) -> list[Any]:
-        """Fill the draft. Return a list with the old value if that must serve instead."""
-        from functools import partial
+    def _find_access(self) -> Access:
+        from dsm_native._frozen.source_access import find_access
 
+        sources = inspect_sources(self._sources, self._location)
+        return find_access((path for it in sources for path in it.list_files()), self._location)
+
+    def _write(self, draft: Draft, build: Callable[[], Any]) -> None:
+        """Fill the draft."""
         from dsm_native._frozen.file_writer import write_draft
         from dsm_native._frozen.spares import update_spares
 
         def describe(contents: Contents) -> dict[str, Any]:
-            if fallback and contents.has_lost_data(partial(self._load, fallback[0])):
-                raise _EmptyBuildError
+            if contents.is_empty():
+                self._check_empty_result(bool(sources))
             origin = self._describe_origin(contents, sources, records)
             environments = update_spares(self._location, draft, self._foreign, origin["modules"])
-            return origin | {"environments": environments}
+            return origin | {"environments": environments, "fingerprint": fingerprint}
 
         def read_sources() -> tuple[list[Source], list[Record]]:
             return (found := inspect_sources(self._sources, self._location)), record_sources(found)
 
-        fallback, self._fallback = self._fallback, None
+        if isinstance(self.listing, Iterator) and id(self.listing) in self._origin.code.mutables:
+            raise self._refuse_iterator("`build` uses it too")
+        fingerprint = self._origin.hash_code() if self._version is None else None
         with (explaining := ExplainingErrors("build", self._path)):
             sources, records = _retry_stale(read_sources)
-        failures = _list_build_failures() if fallback else ()
-        try:
-            write_draft(draft, explaining, build(), self.options, describe)
-        except failures as error:
-            if fallback and (found := self._try_old(*fallback, error)):
-                return found
-            raise
-        return []
+        write_draft(draft, explaining, build(), self.options, describe)
 
-    def _try_old(self, file: FrozenFile, change: str, error: BaseException) -> list[Any]:
-        """Return a list with the old value after a failed build. It may be the only copy."""
-        if file.manifest["is_suspect"]:
-            return []
-        try:
-            value = self._load(file)
-        except Exception:  # the error of the build says more
-            return []
-        outcome = "gave an empty value"
-        if type(error) is not _EmptyBuildError:
-            outcome = f"raised {type(error).__name__}: {error}"
-        warn(
-            "open_frozen() uses %r although %s, because the new build %s; repair `build`, omit it "
-            "to accept the file, or delete the file", self._path, change, outcome,
-            once=(self._location, change),
-        )  # fmt: skip
-        return [value]
+    def _refuse_iterator(self, sign: str) -> UsageError:
+        return UsageError(
+            f"cannot build the frozen file {self._path!r}: open_frozen() has used up the iterator "
+            f"in `sources`, and {sign}; pass a directory or a list as `sources`"
+        )
 
-    def _load_fallback(self, denial: PermissionError) -> Any:
-        """Return the value in a read-only directory, if the contents of its sources are current."""
-        if self._failure is not None and not isinstance(self._failure, CorruptError):
-            raise self._failure
-        if self._fallback is None:
-            raise denial
-        file, change = self._fallback
-        value = self._load(file)
-        warn(
-            "open_frozen() uses %r although %s; the directory is read-only, so build the file "
-            "again where it is writable", self._path, change, once=(self._location, change),
-        )  # fmt: skip
-        return value
+    def _check_empty_result(self, has_sources: bool) -> None:
+        """Raise if a build has most likely lacked its input."""
+        if has_sources and isinstance(self.listing, Iterator):
+            raise self._refuse_iterator("`build` has returned no items")
+        with suppress(CorruptError):
+            if self._of_other_code is not None and self._of_other_code.has_items():
+                raise UsageError(
+                    f"cannot replace the frozen file {self._path!r}: only code has changed, and "
+                    "`build` has returned no items, so the file may be the only copy of its data; "
+                    "repair `build`, omit it to open the file, or delete the file"
+                )
 
     def _report_failure(self) -> str | None:
         """Log why the old file cannot be loaded, and release it. Return a reason for the build."""
@@ -518,19 +531,14 @@ class _Request:
                 "%r has changed during the build of %r, so the next open_frozen() builds that file "
                 "again; list no file that `build` writes", source, self._path,
             )  # fmt: skip
-        if is_suspect := self.has_iterator and bool(sources) and contents.is_empty():
-            warn(
-                "the build of %r gave an empty value, and open_frozen() had used up the iterator "
-                "in `sources` before it; pass a directory or a list as `sources`", self._path,
-            )  # fmt: skip
         modules = record_modules(contents.list_globals())
         listed = [path for source in sources for path in source.list_files()]
         return {
             "version": self._version,
             "sources": records,
-            "directory": self._directory,
-            "places": _list_places(sources),
+            "directory": os.path.dirname(os.path.normpath(self._location)),
+            "places": [(os.path.normpath(source.path), source.layout) for source in sources],
+            "paths": self._origin.list_paths(sources),
             "modules": modules,
             "code_changed_ns": date_old_code(self._location, listed, [it[1] for it in modules]),
-            "is_suspect": is_suspect,
         }

@@ -5,6 +5,9 @@ no name. So a writer first gives the old file a second name in the work folder, 
 It then renames its draft, and removes the retired files that no reader holds. A reader takes its
 hold first, and then checks that the file still has its name, so that writer will see the hold.
 
+Linux refuses a link to another user's read-only file. The writer then moves the old file to a fixed
+name in the work folder. Readers on any file system open it there until the draft has its place.
+
 Where locks do not reach the server, a writer removes only files that were retired before it began.
 In a directory without the file `locks`, no reader has a hold, and no file is retired.
 
@@ -38,6 +41,7 @@ from dsm_native._native.frozen.frozen import hash_bytes
 
 TURN_S = 10.0  # after which the writer that has the turn counts as killed
 _PAUSE_S = 0.02
+_OPEN_ATTEMPTS = 8  # a writer may be between two other steps at each attempt
 _STEM_BYTES_MAX = 160
 
 
@@ -65,21 +69,28 @@ def _wait_for_turn(turn: str) -> bool:
         time.sleep(_PAUSE_S)
 
 
+def _open_named(location: str) -> int:
+    """Open a file under its own name, or where a writer has moved it."""
+    for attempt in range(_OPEN_ATTEMPTS):
+        refresh_path(location)
+        with suppress(FileNotFoundError):
+            return os.open(location, os.O_RDONLY | os.O_NONBLOCK)
+        stem = _locate_stem(target := os.path.realpath(location))
+        refresh_path(moved := f"{stem}.moved")
+        with suppress(FileNotFoundError):
+            return os.open(moved, os.O_RDONLY | os.O_NONBLOCK)
+        # An NFS client replaces a file that it has open in two steps.
+        is_last = attempt and not has_locks(os.path.dirname(target))
+        if is_last or not _wait_for_turn(f"{stem}.turn"):
+            break
+    return os.open(location, os.O_RDONLY | os.O_NONBLOCK)
+
+
 def open_held(location: str, may_build: bool) -> tuple[OwnedDescriptor, Hold | None]:
     """Open the file that the server has at a path now."""
-    hold, inode, has_waited = None, None, False
+    hold, inode = None, None
     while True:
-        refresh_path(location)
-        try:
-            number = os.open(location, os.O_RDONLY | os.O_NONBLOCK)
-        except FileNotFoundError:
-            if has_waited:
-                raise
-            # A client replaces a file that it has open in two steps.
-            _wait_for_turn(f"{_locate_stem(os.path.realpath(location))}.turn")
-            has_waited = True
-            continue
-        descriptor = OwnedDescriptor(move_above_streams(number))
+        descriptor = OwnedDescriptor(move_above_streams(_open_named(location)))
         if inode == (inode := os.fstat(descriptor.number).st_ino):
             return descriptor, hold
         folder = os.path.dirname(os.path.realpath(location))
@@ -111,8 +122,8 @@ class Replacement:
             return {}
         return {os.path.join(work, match[0]): int(match[1]) for match in matches}
 
-    def retire(self, path: str) -> None:
-        """Give a file a second name, or else move it there."""
+    def retire(self, path: str, refuge: str | None = None) -> None:
+        """Give a file a second name, or else move it there or to a `refuge`."""
         refresh_path(path)
         if not has_locks(os.path.dirname(self._target)):
             return
@@ -123,16 +134,25 @@ class Replacement:
                 os.link(path, retired)
             except OSError as error:  # Linux refuses a link to another user's read-only file
                 if error.errno in (errno.EPERM, errno.EOPNOTSUPP):
-                    os.rename(path, retired)
+                    os.rename(path, refuge or retired)
 
     def rename(self, draft: str) -> None:
         """Put the draft in the file's place."""
         with self._take_turn():
-            self.retire(self._target)
+            moved = f"{self._stem}.moved"
+            if os.path.exists(self._target):
+                self._retire_moved(moved)  # a killed writer may have left it
+            self.retire(self._target, moved)
             os.rename(draft, self._target)
+            self._retire_moved(moved)
             for path in self._list_unused():
                 with suppress(OSError):
                     os.unlink(path)
+
+    def _retire_moved(self, moved: str) -> None:
+        self.retire(moved)
+        with suppress(OSError):
+            os.unlink(moved)
 
     @contextmanager
     def _take_turn(self) -> Iterator[None]:

@@ -31,17 +31,28 @@ def date_old_code(location: str, listed: Iterable[str], modules: Iterable[str]) 
         listed: The paths of the files among its sources.
         modules: The paths of the modules that define its classes.
     """
-    loaded: dict[str, list[str]] = {}  # by base name, since a link may lead to another file now
-    for name, module in sys.modules.copy().items():
-        with suppress(AttributeError, KeyError, TypeError):  # `getattr` could start a lazy import
-            path = object.__getattribute__(module, "__dict__")["__file__"]
-            loaded.setdefault(os.path.basename(path), []).append(name)
+    loaded = list_loaded_files()
     code = [path for path in listed if os.path.basename(path) in loaded]
     changes = {path: _date_change(path, _LINKS_MAX) for path in (*code, *modules)}
     start = _date_start() if changes else 0
     old = [path for path in code if changes[path] > start]
     _specs[location] = {it: _get_spec(it) for path in old for it in loaded[os.path.basename(path)]}
     return max((change for change in changes.values() if change > start), default=None)
+
+
+def list_loaded_files() -> dict[str, dict[str, str]]:
+    """Return the files of the modules, by base name and module. A link may have changed since."""
+    loaded: dict[str, dict[str, str]] = {}
+    for name, module in sys.modules.copy().items():
+        with suppress(AttributeError, KeyError, TypeError):  # `getattr` could start a lazy import
+            path = object.__getattribute__(module, "__dict__")["__file__"]
+            loaded.setdefault(os.path.basename(path), {})[name] = path
+    return loaded
+
+
+def has_changed_since_start(path: str) -> bool:
+    """Return whether this process may have loaded an earlier version of a file."""
+    return _date_change(os.path.abspath(path), _LINKS_MAX) > _date_start()
 
 
 def has_newer_code(location: str, change_ns: int) -> bool:

@@ -1,6 +1,7 @@
 """Pickles the views of `open_frozen(by_path=True)` as the path of their file.
 
 The hash in the file's header identifies its content, so an equal copy on another host serves too.
+A worker may return a view whose file was replaced meanwhile, and which the receiver still has open.
 A receiver retains its latest files, and so maps each once. Any thread may call these functions, and
 a race at most maps a file twice. Stored pickles name `load_image`, which must keep its module, name
 and parameters.
@@ -10,45 +11,65 @@ from __future__ import annotations
 
 import os
 import sys
+import weakref
+from contextlib import suppress
 from typing import Any
 
 from dsm_native._base.log import warn
+from dsm_native._frozen.file_checks import verify_once
 from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
 from dsm_native._native.frozen.frozen import Image, StandIn
 from dsm_native._native.values.pickles import expect_path_views, is_copying
 from dsm_native.exceptions import DSMError, UsageError
 
 RETAINED_FILES_MAX = 64  # each has a descriptor
-_COPIED_BYTES_WARNING = 1 << 20
 
 # By path and options: the hash and the image. The most recently used one is last.
 _retained: dict[tuple[str, bool, bool], tuple[int, Image]] = {}
+# By identity, the references that `open_frozen` has created.
+_opened: weakref.WeakValueDictionary[int, PathReference] = weakref.WeakValueDictionary()
 
 
 class PathReference:
     """Stands for the image of one file in a pickle. `fields` are the arguments of this class."""
 
+    file: FrozenFile
+
     def __init__(
-        self, location: str, code: int, allow_pickle: bool, readahead: bool, names: list[str]
+        self,
+        location: str,
+        code: int,
+        allow_pickle: bool,
+        readahead: bool,
+        names: list[str],
+        verify: bool = True,
     ) -> None:
-        self.fields = location, code, allow_pickle, readahead, names
+        self.fields = location, code, allow_pickle, readahead, names, verify
         self._checked: tuple[int, int] | None = None
         expect_path_views()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        location, code, allow_pickle, readahead, names = self.fields
+        location, code, allow_pickle, readahead, names, verify = self.fields
         self._check_file(location, code)
         found = {name: getattr(sys.modules["__main__"], name, None) for name in names}
         definitions = {name: it for name, it in found.items() if _is_named(it, name)}
-        return load_image, (location, code, allow_pickle, readahead, definitions)
+        arguments = location, code, allow_pickle, readahead, definitions
+        options = verify, _is_worker()
+        return load_image, arguments if options == (True, False) else (*arguments, *options)
 
     def _check_file(self, location: str, code: int) -> None:
         """Raise in the sender too. A standard pool waits forever if a worker cannot unpickle."""
         with ExplainingErrors("pass", location):
-            status = os.stat(location)
-            if (stamp := (status.st_ino, status.st_ctime_ns)) != self._checked:
-                _open_file(location, code)
-                self._checked = stamp
+            with suppress(FileNotFoundError):  # a writer may have moved it
+                if ((status := os.stat(location)).st_ino, status.st_ctime_ns) == self._checked:
+                    return
+            status = _open_file(location, code).status
+            self._checked = status.st_ino, status.st_ctime_ns
+
+
+def _is_worker() -> bool:
+    process = sys.modules.get("multiprocessing.process")
+    return process is not None and process.parent_process() is not None
 
 
 def _is_named(definition: object, name: str) -> bool:
@@ -56,20 +77,14 @@ def _is_named(definition: object, name: str) -> bool:
 
 
 def refer_to_file(
-    file: FrozenFile, location: str, allow_pickle: bool, readahead: bool
+    file: FrozenFile, allow_pickle: bool, readahead: bool, verify: bool
 ) -> PathReference:
-    """Return the reference for an opened file, and log a warning if it covers little."""
-    manifest = file.manifest
-    sections = [manifest["pickle"], *manifest["arrays"], *manifest["buffers"]]
-    copied = sum(section[1] for section in sections if section)
-    if copied > max(_COPIED_BYTES_WARNING, manifest["image"][1]):
-        warn(
-            "by_path=True covers only the frozen containers in %r, so each pickle still copies "
-            "%d bytes; store the value as an item of a dict, and pass that dict",
-            file.path, copied, once=("by_path", location),
-        )  # fmt: skip
-    names = manifest["main_names"] if allow_pickle else []
-    return PathReference(location, file.code, allow_pickle, readahead, names)
+    """Return the reference for a file that `open_frozen` has opened."""
+    names = file.manifest["main_names"] if allow_pickle else []
+    reference = PathReference(file.location, file.code, allow_pickle, readahead, names, verify)
+    reference.file = file
+    _opened[id(reference)] = reference
+    return reference
 
 
 def _open_file(location: str, code: int) -> FrozenFile:
@@ -122,33 +137,29 @@ class _MissingView(StandIn):
 
 
 def load_image(
-    location: str, code: int, allow_pickle: bool, readahead: bool, definitions: dict[str, Any]
+    location: str,
+    code: int,
+    allow_pickle: bool,
+    readahead: bool,
+    definitions: dict[str, Any],
+    verify: bool = True,
+    is_from_worker: bool = False,
 ) -> Image | _MissingView:
     """Unpickle a `PathReference`.
 
-    A worker of Dask or `multiprocessing.Pool` exits if it cannot unpickle a task, and its caller
-    waits forever. A child of `multiprocessing` therefore raises when the task uses the view.
+    A pool of Dask or `multiprocessing` hangs if it cannot unpickle a task or a result. To and from
+    a child of `multiprocessing`, the error is therefore raised when the view is used.
     """
+    key = location, allow_pickle, readahead
+    known_code, image = _retained.get(key, (None, None))
     try:
-        return _map_image(location, code, allow_pickle, readahead, definitions)
+        if image is None or known_code != code:
+            image = _map_image(key, code, verify, _find_opened(code) if is_from_worker else None)
     except DSMError as error:
-        process = sys.modules.get("multiprocessing.process")
-        if process is None or process.parent_process() is None:
+        if not is_from_worker and not _is_worker():
             raise
         warn("%s", str(error), once=("missing view", location, code))
         return _MissingView(_Failure(error))
-
-
-def _map_image(
-    location: str, code: int, allow_pickle: bool, readahead: bool, definitions: dict[str, Any]
-) -> Image:
-    known_code, image = _retained.get(key := (location, allow_pickle, readahead), (None, None))
-    if image is None or known_code != code:
-        with ExplainingErrors("open", location):
-            file = _open_file(location, code)
-            image = file.open_image(file.map(readahead), allow_pickle)
-        names = file.manifest["main_names"] if allow_pickle else []
-        image.reference = PathReference(location, code, allow_pickle, readahead, names)
     _retained.pop(key, None)
     _retained[key] = code, image
     for oldest in [*_retained.copy()][:-RETAINED_FILES_MAX]:
@@ -157,4 +168,24 @@ def _map_image(
         from dsm_native._frozen.definitions import bind_definitions
 
         image.definitions = bind_definitions(definitions)
+    return image
+
+
+def _find_opened(code: int) -> FrozenFile | None:
+    references = (reference() for reference in _opened.valuerefs())
+    return next((it.file for it in references if it and it.file.code == code), None)
+
+
+def _map_image(
+    key: tuple[str, bool, bool], code: int, verify: bool, file: FrozenFile | None
+) -> Image:
+    location, allow_pickle, readahead = key
+    with ExplainingErrors("open", location):
+        if file is None:
+            file = _open_file(location, code)
+            if verify:
+                verify_once(file)
+        image = file.open_image(file.map(readahead), allow_pickle)
+    names = file.manifest["main_names"] if allow_pickle else []
+    image.reference = PathReference(location, code, allow_pickle, readahead, names, verify)
     return image

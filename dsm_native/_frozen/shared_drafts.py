@@ -26,7 +26,7 @@ from dsm_native._base.work_folders import (
     open_locks,
 )
 from dsm_native._frozen.nfs_files import shorten_name
-from dsm_native._frozen.sources import hash_fields
+from dsm_native._frozen.proofs import hash_fields
 from dsm_native._lifetime.proc import read_start
 from dsm_native._native.arrays.files import OwnedDescriptor
 
@@ -96,7 +96,7 @@ class WriterLock:
             os.close(self.descriptor)
 
 
-def create_draft(target: str) -> tuple[int, str]:
+def create_draft(target: str, mode: int) -> tuple[int, str]:
     """Return the descriptor and the path of a new draft, and remove those of dead writers."""
     folder, name = os.path.split(target)
     start, host, descriptor = f".{shorten_name(name)}.", _identify_host(), None
@@ -104,10 +104,10 @@ def create_draft(target: str) -> tuple[int, str]:
     name = f"{start}{writer}-{urandom(4).hex()}{_UNLOCKED}"
     if not is_local(folder) and os.access(folder, os.W_OK | os.X_OK, effective_ids=True):
         with suppress(OSError):  # the work folder may belong to another user
-            descriptor = create_work_file(folder, name, 0o666)
+            descriptor = create_work_file(folder, name, mode)
             folder = os.path.join(folder, WORK_FOLDER)
     if descriptor is None:
-        descriptor = os.open(os.path.join(folder, name), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+        descriptor = os.open(os.path.join(folder, name), os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
     pattern = re.compile(rf"{re.escape(start)}(\w{{16}})-(\d+)-(\d+)-\w{{9}}\.draft")
     with suppress(OSError):
         for match in filter(None, map(pattern.fullmatch, os.listdir(folder))):

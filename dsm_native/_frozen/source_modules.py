@@ -14,7 +14,8 @@ from types import FunctionType
 from typing import Any
 
 from dsm_native._frozen.file_format import read_status
-from dsm_native._frozen.sources import Comparison, Record, Source, record_sources
+from dsm_native._frozen.proofs import Proofs
+from dsm_native._frozen.sources import Record, Source, find_change, record_sources
 
 Module = tuple[str, str, Record]  # the name, the path and the record
 
@@ -35,7 +36,7 @@ def record_modules(names: Iterable[tuple[str, str]]) -> list[Module]:
     return sorted(modules)
 
 
-def find_module_change(modules: list[Module], comparison: Comparison) -> str | None:
+def find_module_change(modules: list[Module], proofs: Proofs) -> str | None:
     """Describe a difference between the recorded modules and those of this process."""
     sources, unchecked = [], []
     for module in modules:
@@ -48,7 +49,7 @@ def find_module_change(modules: list[Module], comparison: Comparison) -> str | N
             unchecked.append(module)
         else:
             return f"it was built with the module {name!r}, which is missing"
-    change = comparison.find_change(sources, [it[2] for it in unchecked], is_complete=True)
+    change = find_change(sources, [it[2] for it in unchecked], proofs)
     for module in () if change else unchecked:
         _remember(module)
     return change
@@ -88,13 +89,13 @@ def _is_exempt(name: str, path: str) -> bool:
 
 def _inspect_module(name: str, last_path: str = "") -> Source | None:
     try:
-        path = _locate_module(name, last_path)
+        path = locate_module(name, last_path)
         return Source(path := os.path.abspath(path), read_status(path)) if path else None
     except OSError:  # it is built in, is in an archive, or was removed
         return None
 
 
-def _locate_module(name: str, last_path: str) -> str:
+def locate_module(name: str, last_path: str) -> str:
     """Return the file that an import would use, or "". `sys.path` may not have the package yet."""
     if name in sys.modules:
         return getattr(sys.modules[name], "__file__", None) or ""

@@ -43,7 +43,7 @@ class Outputs:
         This reads no frozen file in another directory. Ask `is_derived` about those.
         """
         own_names = self._names.get(folder, ())
-        if name in own_names or (name[:1] == "." and _is_hidden_output(name, bool(own_names))):
+        if name in own_names or (name[:1] == "." and _is_hidden_output(path, bool(own_names))):
             return True
         if not own_names:
             return False
@@ -78,7 +78,11 @@ def _is_below(path: str, folder: str) -> bool:
     return f"{path}/".startswith(f"{folder}/")
 
 
-def _is_hidden_output(name: str, is_beside: bool) -> bool:
+def _is_hidden_output(path: str, is_beside: bool) -> bool:
+    folder, name = os.path.split(path)
+    owner = name[1:].removesuffix(".stamps").removesuffix(".origin")
+    if name.endswith(".stamps") and os.path.isfile(os.path.join(folder, owner)):
+        return True
     if name == WORK_FOLDER or (name.startswith(".nfs") and len(name) == _NFS_NAME_LENGTH):
         return True
     return name.endswith((".draft", ".stamps", ".spare")) and (is_beside or ".frozen." in name)

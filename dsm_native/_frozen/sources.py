@@ -4,21 +4,23 @@ A record has a source's name, its length, the hash of its content, and a *stamp*
 times. An equal stamp saves reading the source, and any other proves nothing. The content is read
 only after the clock has left the stamp's tick, so every later write changes the stamp.
 
-A copy has another stamp. Once it is hashed, a *proof* in `.NAME.stamps` links that stamp to the
-content. A proof is a hash of both and stays true, so that file needs no lock. A kill or a race can
-only lose proofs. Sources that are quick to hash get none.
+A copy has another stamp. Once it is hashed, a proof (proofs.py) links that stamp to the content.
+Sources that are quick to hash get none.
 """
 
 from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache
 from typing import Any
 
+from dsm_native._base.locked_files import close_unlocked, retain_if_locked
 from dsm_native._frozen.file_format import hash_file, open_regular, read_status
+from dsm_native._frozen.proofs import Proofs, hash_fields
 from dsm_native._native import steady_time as time
-from dsm_native._native.frozen.frozen import hash_bytes
 from dsm_native.exceptions import UsageError
 
 # The hash and the stamp are None if the content is unknown.
@@ -28,22 +30,13 @@ _Entry = tuple[str, str, os.stat_result, int]
 _TICK_S = 0.025  # Linux takes the times of files from a clock with a tick of up to 10 ms
 _COARSE_TICK_S = 2.025  # of file systems that store whole seconds
 _SKEW_S = 60.0  # between our clock and that of a file server
-_NAME_BYTES_MAX = 240
-_PROOF_BYTES = 8
-_PROOF_FILE_BYTES_MAX = 1 << 28
-_UNPROVEN_BYTES_MAX = 1 << 19  # hashing these takes less than a millisecond
+UNPROVEN_BYTES_MAX = 1 << 19  # hashing these takes less than a millisecond
 _OPEN_BYTES = 1 << 14  # the cost of opening a file, in hashed bytes
-_OTHER_PROOFS_MIN = 256  # retained for other copies of the sources
 
 
 def _get_stamp(status: os.stat_result) -> tuple[int, ...]:
     # Tools such as `cp -p` restore the time of modification, but not that of the last change.
     return status.st_ino, status.st_mtime_ns, status.st_ctime_ns
-
-
-def hash_fields(*fields: object, seed: int = 0) -> int:
-    """Return the hash of the texts of some fields."""
-    return hash_bytes(os.fsencode("\0".join(map(str, fields))), seed)
 
 
 def _hash_source(path: str) -> int:
@@ -52,7 +45,16 @@ def _hash_source(path: str) -> int:
             f"cannot use {path!r} as a source: it is neither a regular file nor a directory; pass "
             "`version` instead"
         )
-    return hash_file(descriptor.number)
+    try:
+        return hash_file(descriptor.number)
+    finally:
+        retain_if_locked(descriptor)
+
+
+def _is_database_scratch(path: str, length: int) -> bool:
+    """Return whether SQLite has a file only while a connection is open, and no data in it."""
+    is_similar = path.endswith("-shm") or (path.endswith("-wal") and not length)
+    return is_similar and os.path.isfile(path[:-4])
 
 
 class Source:
@@ -62,7 +64,7 @@ class Source:
     file_count = 1
 
     def __init__(self, path: str, status: os.stat_result) -> None:
-        self.path, self.name = path, os.path.basename(path)
+        self.path, self.name = path, path.rpartition("/")[2]
         self.length, self.stamp = status.st_size, _get_stamp(status)
         self.changed_ns = status.st_ctime_ns
 
@@ -80,6 +82,21 @@ class Source:
             return 0.0
         return _TICK_S if self.changed_ns % 10**9 else _COARSE_TICK_S
 
+    def settle(self, may_wait: bool) -> bool:
+        """Return whether every write from now on changes the stamp. This waits a tick at most."""
+        if (tick_s := self.get_tick_s()) != _TICK_S:
+            return not tick_s
+        from dsm_native._base.file_systems import is_local
+
+        deadline, has_our_clock = time.monotonic() + tick_s, False
+        with suppress(OSError):  # another process has replaced it
+            has_our_clock = is_local(self.path)
+        while not (has_our_clock and time.read_file_date_ns() > self.changed_ns):
+            if not may_wait or time.monotonic() > deadline:
+                return may_wait
+            time.sleep(0.001)
+        return True
+
 
 def _list_inputs(root: str, location: str, records: Sequence[Record]) -> Iterator[_Entry]:
     """Yield the files below a directory with their hashes, and leave out the outputs.
@@ -91,6 +108,8 @@ def _list_inputs(root: str, location: str, records: Sequence[Record]) -> Iterato
 
     outputs, stamp, frozen = Outputs(location), 0, []
     for folder, name, status in walk_files(root, outputs):
+        if name[-4:-3] == "-" and _is_database_scratch(f"{root}/{folder}{name}", status.st_size):
+            continue
         stamp ^= (code := hash_fields(folder + name, status.st_size, *_get_stamp(status)))
         if name.endswith(".frozen"):
             frozen.append((folder, name, status, code))
@@ -140,7 +159,7 @@ def _inspect_source(
 
 
 def inspect_sources(
-    paths: list[str], location: str, manifest: dict[str, Any] | None = None
+    paths: Iterable[str], location: str, manifest: dict[str, Any] | None = None
 ) -> list[Source]:
     """Return the sources of a frozen file, in an order that stays the same if they all move.
 
@@ -150,7 +169,19 @@ def inspect_sources(
     inputs, refreshed = {*paths}, set[str]()
     if unknown := inputs.difference(dict(places)):
         inputs -= _find_outputs(unknown, location)
-    sources = [_inspect_source(it, location, refreshed, records) for it in inputs]
+    for path in [*inputs]:  # SQLite commits to this log, and changes the database only later
+        if os.access(log := f"{path}-wal", os.F_OK):
+            inputs.add(log)
+    sources = []
+    for path in inputs:
+        try:
+            source = _inspect_source(path, location, refreshed, records)
+        except FileNotFoundError:
+            if _is_database_scratch(path, 0):  # its last connection has just been closed
+                continue
+            raise
+        if not _is_database_scratch(path, source.length):
+            sources.append(source)
     return sorted(sources, key=lambda it: (it.name, it.layout or 0, it.path))
 
 
@@ -166,105 +197,49 @@ def _find_outputs(paths: set[str], location: str) -> set[str]:
     return {*filter(Outputs(location).has_path, similar)}
 
 
-def locate_beside(location: str, suffix: str) -> str:
-    """Return the path of a hidden file that belongs to a frozen one."""
-    folder, name = os.path.split(location)
-    return os.path.join(folder, f".{os.fsdecode(os.fsencode(name)[:_NAME_BYTES_MAX])}{suffix}")
-
-
-class Comparison:
-    """Compares sources with the records of one frozen file, and reads as few as possible."""
-
-    def __init__(self, location: str) -> None:
-        self._path = locate_beside(location, ".stamps")
-        self._stored: dict[bytes, None] | None = None  # the proofs, from the newest to the oldest
-        self._used: dict[bytes, None] = {}
-        self._has_waited = self._needs_proofs = False
-
-    def find_change(
-        self, sources: list[Source], records: list[Record], is_complete: bool
-    ) -> str | None:
-        """Describe a difference. Unless `is_complete`, the records may list more sources."""
-        if len(sources) == len(records):
-            candidates = [[record] for record in records]
-        elif is_complete:
-            return f"it was built from {len(records)} sources instead of {len(sources)}"
-        else:
-            candidates = [[it for it in records if it[0] == source.name] for source in sources]
-        cost = sum(
-            source.length + _OPEN_BYTES * source.file_count
-            for source, found in zip(sources, candidates, strict=True)
-            if found and found[0][3] != source.stamp
-        )
-        self._has_waited, self._needs_proofs = False, cost > _UNPROVEN_BYTES_MAX
-        for source, found in zip(sources, candidates, strict=True):
-            if is_complete and found[0][0] != source.name:  # `build` may use the names
-                return f"it was not built from {source.path!r}"
-            if not self._matches(source, found):
-                return f"it was not built from the current content of {source.path!r}"
+def find_change(sources: list[Source], records: list[Record], proofs: Proofs) -> str | None:
+    """Describe a difference in content. If there are more records, they are chosen by name."""
+    if len(sources) == len(records):
+        candidates = [[record] for record in records]
+    else:
+        candidates = [[it for it in records if it[0] == source.name] for source in sources]
+    unknown = [
+        (source, found)
+        for source, found in zip(sources, candidates, strict=True)
+        if not found or found[0][3] != source.stamp or found[0][1] != source.length
+    ]
+    if not unknown:
         return None
+    cost = sum(source.length + _OPEN_BYTES * source.file_count for source, _ in unknown)
+    newest = max((source for source, _ in unknown), key=lambda source: source.changed_ns)
+    can_prove = cache(lambda: cost > UNPROVEN_BYTES_MAX and newest.settle(may_wait=True))
+    close_unlocked()
+    for source, found in unknown:
+        if not _matches(source, found, proofs, can_prove):
+            return f"it was not built from the current content of {source.path!r}"
+    return None
 
-    def _matches(self, source: Source, records: list[Record]) -> bool:
-        proofs = {}
-        for _, length, code, stamp in records:
-            if length == source.length and code is not None:
-                if stamp == source.stamp:
-                    return True
-                proofs[code] = hash_fields(code, *source.stamp).to_bytes(_PROOF_BYTES, "little")
-        if not proofs:
-            return False
-        for proof in proofs.values():
-            if proof in self._read_proofs():
-                self._used[proof] = None
+
+def _matches(
+    source: Source, records: list[Record], proofs: Proofs, can_prove: Callable[[], bool]
+) -> bool:
+    wanted = {}
+    for _, length, code, stamp in records:
+        if length == source.length and code is not None:
+            if stamp == source.stamp:
                 return True
-        can_prove = self._needs_proofs and self._wait_for_tick(source)
-        if (code := source.hash_content()) in proofs and can_prove:
-            self._used[proofs[code]] = None
-        return code in proofs
-
-    def _wait_for_tick(self, source: Source) -> bool:
-        """Return False instead if the wait would be long or useless."""
-        if (tick_s := source.get_tick_s()) > _TICK_S:
-            return False
-        if tick_s and not self._has_waited:
-            if not os.access(os.path.dirname(self._path), os.W_OK, effective_ids=True):
-                return False
-            time.sleep(tick_s)
-            self._has_waited = True
-        return True
-
-    def _read_proofs(self) -> dict[bytes, None]:
-        if self._stored is None:
-            data = b""
-            try:
-                if (file := open_regular(self._path)) is not None:
-                    length = min(os.fstat(file.number).st_size, _PROOF_FILE_BYTES_MAX)
-                    data = os.read(file.number, length)
-            except OSError:
-                pass
-            ends = range(_PROOF_BYTES, len(data) + 1, _PROOF_BYTES)
-            self._stored = dict.fromkeys(data[end - _PROOF_BYTES : end] for end in ends)
-        return self._stored
-
-    def save_proofs(self, source_count: int) -> None:
-        """Store the new proofs, if there are any and the directory is writable."""
-        if self._stored is None or self._used.keys() <= self._stored.keys():
-            return
-        from contextlib import suppress
-
-        proofs = [*self._used | self._stored][: 4 * source_count + _OTHER_PROOFS_MIN]
-        with suppress(OSError):
-            os.unlink(self._path)  # it may be a link, or belong to another user
-        with suppress(OSError):
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
-            try:
-                os.write(descriptor, b"".join(proofs))
-            finally:
-                os.close(descriptor)
+            wanted[code] = hash_fields(code, *source.stamp)
+    if not wanted or any(map(proofs.has, wanted.values())):
+        return bool(wanted)
+    is_settled = can_prove() and source.get_tick_s() <= _TICK_S
+    if (code := source.hash_content()) in wanted and is_settled:
+        proofs.add(wanted[code])
+    return code in wanted
 
 
 def record_sources(sources: list[Source]) -> list[Record]:
     """Return the records of the sources, before a build reads them."""
+    close_unlocked()
     if sources:
         time.sleep(max(_TICK_S, *map(Source.get_tick_s, sources)))
     return [(it.name, it.length, it.hash_content(), it.stamp) for it in sources]

@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._frozen.file_format import FrozenFile
+from dsm_native._frozen.proofs import hash_fields, locate_beside
 from dsm_native._frozen.source_modules import Module
-from dsm_native._frozen.sources import hash_fields, locate_beside
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:

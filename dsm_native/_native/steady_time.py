@@ -37,6 +37,11 @@ def read_boot_date_ns() -> int:
     return _private.time_ns() - _private.clock_gettime_ns(_private.CLOCK_BOOTTIME)
 
 
+def read_file_date_ns() -> int:
+    """Return the earliest time that a write to a local file could now give it."""
+    return _private.clock_gettime_ns(5)  # CLOCK_REALTIME_COARSE
+
+
 def time() -> float:
     """Return the date as the program sees it. A test may set it, so no wait may depend on it."""
     return _public.time()

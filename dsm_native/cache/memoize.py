@@ -2,6 +2,12 @@
 
 The decorator runs when a module is imported, which may be before a cluster exists. The cache is
 therefore opened at the first call.
+
+A key has the function's name, a *variant* and the arguments. The variant is a hash of the code and
+the closure. It is recorded in the cluster before its first use, so an invalidation can reach all.
+
+A saved task holds the wrapper's code by value. That of release 0.8.0 calls `_Place`, `_identity`
+and `_key`, which must keep their parameters.
 """
 
 from __future__ import annotations
@@ -11,24 +17,32 @@ import functools
 import hashlib
 import inspect
 import pickle
+import sys
 import threading
-import warnings
 from collections.abc import Callable
 from functools import partial
 from posix import urandom
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
-from dsm_native._native.caches.cache import Calls, call_key
+from dsm_native._frozen.bytecode import hash_text, summarize
+from dsm_native._frozen.fingerprint import ABSENT, Fingerprint
+from dsm_native._native.caches.cache import Bindings, Calls, Omitted, Parameters, call_key
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import missing
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
 from dsm_native.cache.settings import CacheSettings, check_cache_name, optional_seconds
-from dsm_native.exceptions import ClusterNotFoundError, KeyTypeError, UsageError
+from dsm_native.cache.variants import list_variants, record_variant
+from dsm_native.exceptions import (
+    ArgumentTypeError,
+    ClusterNotFoundError,
+    KeyTypeError,
+    UsageError,
+)
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
@@ -38,10 +52,15 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 # Types whose values are equal only if their reprs are.
-_PLAIN = (str, int, bytes, float, bool, type(None))
+_PLAIN = frozenset({str, int, bytes, float, bool, type(None), Omitted})
+_BUILT_IN = _PLAIN | {tuple, list, dict}
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
+_CACHED = type(functools.cache(int))
+_FORWARDING = [inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD]
 _FROZEN_MODULE = "dsm_native._native.frozen.frozen"
 _WRITTEN_MAX = 240  # the most characters in a call's key
+_DEFINITIONS_MAX = 256  # whose fingerprints a process retains for arguments
+_UNKNOWN: tuple[str | None, Bindings | None] = None, None
 _MISSING: Any = missing()
 
 
@@ -79,16 +98,25 @@ class _Place:
 class _ByValue(pickle.Pickler):
     """Gives equal arguments equal pickles, regardless of hash seed and object identity."""
 
+    definitions: dict[Any, None]  # receives the functions and classes, which count by their names
+
     def persistent_id(self, value: Any) -> Any:
-        if type(value) in (set, frozenset):
-            return type(value).__name__, *sorted(map(_digest, value))
-        if type(value).__module__ == _FROZEN_MODULE and hasattr(value, "copy"):
+        if (kind := type(value)) in _BUILT_IN:
+            return None
+        if kind is set or kind is frozenset:
+            return kind.__name__, *sorted(_digest(it, self.definitions) for it in value)
+        if kind.__module__ == _FROZEN_MODULE and hasattr(value, "copy"):
             return (value.copy(),)  # the pickle of a frozen container has a random seed
+        if kind is FunctionType or kind is _CACHED or isinstance(value, type):
+            self.definitions[value] = None
+            named = getattr(sys.modules.get(value.__module__), value.__qualname__, None)
+            if id(named) == id(value):
+                return _name(value)
         return None
 
 
-class _ByDefinition(_ByValue):
-    """Gives equal functions equal pickles, including their closures and defaults."""
+class _ByClosure(_ByValue):
+    """Gives functions equal pickles if they have the same names, closures and defaults."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -99,8 +127,6 @@ class _ByDefinition(_ByValue):
             return value.__name__
         if isinstance(value, _LOCKS):  # results do not depend on which object it is
             return "lock"
-        if isinstance(value, CodeType):
-            return value.co_code, value.co_consts, value.co_names
         if not isinstance(value, FunctionType):
             return super().persistent_id(value)
         if value.__globals__.get("__name__") == __name__:  # it is memoized itself
@@ -108,28 +134,36 @@ class _ByDefinition(_ByValue):
         if value in self.seen:
             return self.seen.index(value)
         self.seen.append(value)
-        bound = [value.__code__, value.__defaults__, value.__kwdefaults__]
+        bound = [value.__defaults__, value.__kwdefaults__]
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # an empty cell
                 bound.append(cell.cell_contents)
-        return _name(value), bound
+        code = summarize(value.__code__).digest if value.__name__ == "<lambda>" else None
+        return _name(value), code, bound
 
 
-def _digest(value: Any, by: type[_ByValue] = _ByValue, fast: bool = True) -> str:
+def _digest(
+    value: Any, definitions: dict[Any, None], by: type[_ByValue] = _ByValue, fast: bool = True
+) -> str:
     digest = hashlib.blake2b(digest_size=16)
     # Protocol 5 would distinguish read-only arrays.
     pickler = by(SimpleNamespace(write=digest.update), 4)
-    pickler.fast = fast
+    pickler.fast, pickler.definitions = fast, definitions
     try:
         pickler.dump(value)
     except (ValueError, RecursionError):  # it contains itself
         if not fast:
             raise
-        return _digest(value, by, False)
+        return _digest(value, definitions, by, False)
     return digest.hexdigest()
 
 
-def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
+def _key(
+    prefix: str,
+    arguments: tuple[Any, ...],
+    named: dict[str, Any],
+    definitions: dict[Any, None] | None = None,
+) -> str:
     """Return the call as one would write it, with a digest for unusual or long arguments."""
     if simple := call_key(prefix, arguments, named):
         return simple
@@ -144,11 +178,12 @@ def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
         except ValueError:  # an int with too many digits to format
             pass
     try:
-        return f"{prefix}(#{_digest((arguments, sorted(named.items())))})"
+        call = arguments, sorted(named.items())
+        return f"{prefix}(#{_digest(call, {} if definitions is None else definitions)})"
     except Exception as error:
         raise KeyTypeError(
-            f"cannot memoize a call of {prefix}: its arguments must be picklable to be compared; "
-            f"pass key= to leave out the others"
+            f"cannot memoize a call of {prefix.partition('@')[0]}: its arguments must be picklable "
+            "to be compared; pass key= to leave out the others"
         ) from error
 
 
@@ -157,22 +192,142 @@ def _name(function: Callable[..., Any]) -> str:
     return f"{module}.{function.__qualname__}"
 
 
-def _identity(function: Callable[..., Any], otherwise: str) -> str:
-    """Return the name by which all processes know the function.
+def _identity(function: Callable[..., Any], variant: str) -> str:
+    """Return the start of a function's keys."""
+    return f"{_name(function)}@{variant}"
 
-    Functions of one `def` differ in their closures and defaults, and methods in their objects.
+
+def _watch(*fingerprints: Fingerprint) -> Bindings:
+    functions = tuple(it for code in fingerprints for it in code.functions)
+    bindings = Bindings({}, {}, None, functions)
+    for owner, values in (it for code in fingerprints for it in code.bindings.values()):
+        expected = {name: _MISSING if it is ABSENT else it for name, it in values.items()}
+        bindings = Bindings(owner, expected, bindings)
+    return bindings
+
+
+def _read_parameters(function: Callable[..., Any]) -> Parameters:
+    """Return how to bind a call.
+
+    A decorator may add arguments of its own, so the defaults of the function below it do not apply.
     """
-    plain = inspect.unwrap(function, stop=lambda f: inspect.isfunction(f) or inspect.ismethod(f))
     try:
-        return f"{_name(function)}@{_digest(plain, _ByDefinition)}"
-    except Exception as error:
-        warnings.warn(
-            f"memoize cannot compare the closure of {_name(function)} ({error}), so other "
-            "processes that define it will not share its results; make that object a global",
-            RuntimeWarning,
-            stacklevel=2,
+        signature = inspect.signature(function, follow_wrapped=type(function) is _CACHED)
+        is_certain = [it.kind for it in signature.parameters.values()] != _FORWARDING
+        parameters = (signature if is_certain else inspect.signature(function)).parameters.values()
+    except (TypeError, ValueError):  # some built-in functions have none
+        return Parameters((), 0, 0, (), ())
+    named = [it for it in parameters if it.kind not in _FORWARDING]
+    defaults = [
+        _MISSING if it.default is it.empty or not is_certain else it.default for it in named
+    ]
+    return Parameters(
+        tuple(it.name for it in named),
+        sum(it.kind is it.POSITIONAL_ONLY for it in named),
+        sum(it.kind is not it.KEYWORD_ONLY for it in named),
+        tuple(defaults),
+        tuple(repr(it) if _is_literal(it) else None for it in defaults),
+    )
+
+
+def _is_literal(value: Any) -> bool:
+    return all(map(_is_literal, value)) if type(value) is tuple else type(value) in _PLAIN
+
+
+class _Keys:
+    """Computes the keys of a function in one cache, for as long as the bindings are current.
+
+    Any thread may use it. A race only repeats work.
+    """
+
+    def __init__(self, subject: _Subject, cache: Cache[str, Any]) -> None:
+        self._subject, self.cache = subject, cache
+        self.parameters = _read_parameters(subject.function)
+        has_code = subject.version is None
+        code = Fingerprint(subject.function, subject.key) if has_code else Fingerprint()
+        self.bindings = _watch(code)
+        self.prefix = self._create_prefix(subject.version, has_code and code.digest)
+        self.is_recorded = record_variant(cache, *self.prefix.rsplit("@", 1))
+        self.is_bound = False  # whether the native path uses these keys
+        # With the functions and classes among the arguments: the prefix, and their bindings.
+        self._extended: dict[tuple[Any, ...], tuple[str | None, Bindings | None]] = {}
+
+    def _create_prefix(self, *parts: object) -> str:
+        variant = hash_text(ascii((self._subject.closure, *parts)))
+        return _identity(self._subject.function, f"{variant:016x}")
+
+    def find(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> str | None:
+        """Return the key of a call, or None if the cluster has no space to record its variant."""
+        definitions: dict[Any, None] = {}
+        key = self._describe(arguments, named, definitions)
+        if not definitions or self._subject.version is not None:
+            return key if self.is_recorded else None
+        prefix, bindings = self._extended.get(found := tuple(definitions), _UNKNOWN)
+        if bindings is None or not bindings.are_current():
+            prefix = self._extend(found)
+        return prefix and prefix + key[len(prefix) :]
+
+    def _describe(
+        self, arguments: tuple[Any, ...], named: dict[str, Any], definitions: dict[Any, None]
+    ) -> str:
+        if (key := self._subject.key) is not None:
+            return _key(f"{self.prefix}:", (key(*arguments, **named),), {}, definitions)
+        arguments, named = self.parameters.normalize(arguments, named)
+        return _key(self.prefix, arguments, named, definitions)
+
+    def _extend(self, definitions: tuple[Any, ...]) -> str | None:
+        package = str(self._subject.function.__module__).partition(".")[0]
+        codes = [Fingerprint(it, package=package) for it in definitions]
+        prefix = self._create_prefix(self.prefix, sorted(it.digest for it in codes))
+        if not record_variant(self.cache, *prefix.rsplit("@", 1)):
+            return None
+        if len(self._extended) >= _DEFINITIONS_MAX:
+            self._extended.clear()
+        self._extended[definitions] = prefix, _watch(*codes)
+        return prefix
+
+    def list_all(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> list[str]:
+        """Return the keys of a call under every variant."""
+        name, length = self.prefix.rpartition("@")[0], len(self.prefix)
+        call = self._describe(arguments, named, {})[length:]
+        if (variants := list_variants(self.cache, name)) is not None:
+            return [f"{name}@{variant}{call}" for variant in variants]
+        return [key for key in self.cache._stored_keys(f"{name}@") if key[length:] == call]
+
+
+class _Subject:
+    """A memoized function with its settings. Saved tasks hold its attributes, except `keys`."""
+
+    keys: _Keys | None = None
+
+    def __init__(
+        self, function: Callable[..., Any], key: Callable[..., Any] | None, version: str | None
+    ) -> None:
+        self.function, self.key, self.version = function, key, version
+        self.unique, self.closure = urandom(16).hex(), ""
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "keys"}
+
+    def get_keys(self, cache: Cache[str, Any]) -> _Keys:
+        """Return the keys for the code that a call would run now."""
+        keys = self.keys
+        if keys and keys.cache is cache and keys.is_recorded and keys.bindings.are_current():
+            return keys
+        # This waits for the first call, because the closure may be set after the `def`.
+        self.closure = self.closure or self._read_closure()
+        keys = self.keys = _Keys(self, cache)
+        return keys
+
+    def _read_closure(self) -> str:
+        """Functions of one `def` differ in their closures and defaults, and methods in objects."""
+        plain = inspect.unwrap(
+            self.function, stop=lambda it: inspect.isfunction(it) or inspect.ismethod(it)
         )
-        return f"{_name(function)}@{otherwise}"
+        try:
+            return _digest(plain, {}, _ByClosure)
+        except Exception:  # so only the copies of this function share its results
+            return self.unique
 
 
 class Memoized(Protocol[P, R_co]):
@@ -201,7 +356,7 @@ class Memoized(Protocol[P, R_co]):
         """Drop all results of this function in all processes, and reset this process's counts."""
 
     def cache_invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Drop the result for these arguments in all processes. Pass them as in the call."""
+        """Drop the result for these arguments in all processes, whatever code has computed it."""
 
 
 class Decorator(Protocol):
@@ -220,6 +375,7 @@ def memoize(
     max_bytes: Size | None = None,
     live: bool = False,
     key: Callable[..., Any] | None = None,
+    version: str | None = None,
     cluster: str | ClusterLike | None = None,
 ) -> Decorator:
     """Return a decorator that runs a function once per arguments, across all processes.
@@ -230,8 +386,8 @@ def memoize(
         def prices(day): ...
 
     It works on `async def` too. Errors are raised and not cached. Strings, bytes and numbers are
-    compared by value, and other arguments by their pickle. A function is identified by its module,
-    name and code, and by its closure and defaults at the first call.
+    compared by value, and other arguments by their pickle. A result belongs to the code that has
+    computed it: the function, and the program's functions, classes and constants that it uses.
 
     The decorated function has `cache_info()`, `cache_clear()` and `__wrapped__`, as with
     `functools.lru_cache`. Its `cache_invalidate(*args, **kwargs)` drops one result.
@@ -245,6 +401,8 @@ def memoize(
         live: Whether each process returns the same object until the result changes.
         key: Called with the function's arguments. Its result identifies the call in their place,
             so it can leave out arguments such as a connection.
+        version: A string that stands for the code. Results then outlast every edit, until you
+            change the string.
         cluster: The cluster or its name. A process that has not opened it, such as a spawned
             worker, attaches at the first call. Defaults to the only open cluster.
 
@@ -255,6 +413,8 @@ def memoize(
         raise UsageError(f'write @memoize("name of a cache"), not memoize({name!r})')
     if key is not None and not callable(key):
         raise UsageError(f"key must be a function of the memoized arguments, not {key!r}")
+    if version is not None and not isinstance(version, str):
+        raise ArgumentTypeError(f"version must be a str or None, not {version!r}")
     settings: dict[str, Any] = {"maxsize": maxsize, "max_bytes": max_bytes, "live": live}
     place = (
         check_cache_name(name),
@@ -263,7 +423,7 @@ def memoize(
     )
     optional_seconds("ttl", ttl)
     optional_seconds("fresh", fresh)
-    return lambda function: _memoized(function, _Place(*place), ttl, fresh, key)
+    return lambda function: _memoized(function, _Place(*place), ttl, fresh, key, version)
 
 
 def _memoized(
@@ -272,36 +432,30 @@ def _memoized(
     ttl: Duration | None,
     fresh: Duration | None,
     key_function: Callable[..., Any] | None,
+    version: str | None,
 ) -> Any:
     if getattr(function, "__qualname__", "<lambda>").endswith("<lambda>"):
         raise UsageError(
             f"cannot memoize {function!r}: processes identify a function by its module and name; "
             "define it with `def`"
         )
-    calls, unique = Calls(), urandom(16).hex()
+    calls, subject = Calls(), _Subject(function, key_function, version and str.__str__(version))
     call_natively = calls.call
-    known: list[str] = []
-
-    def prefix() -> str:
-        if not known:  # wait for the first call, because the closure may be set after the `def`
-            known.append(_identity(function, unique))
-        return known[0]
-
-    def key_of(arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
-        if key_function is not None:
-            return _key(f"{prefix()}:", (key_function(*arguments, **named),), {})
-        return _key(prefix(), arguments, named)
 
     def called(*arguments: Any, **named: Any) -> Any:
         if (found := call_natively(arguments, named)) is not _MISSING:
             return found
-        cache, key = place.open(), key_of(arguments, named)
-        if key_function is None:
-            calls.bind(cache, known[0], function, ttl, fresh)
+        keys = subject.get_keys(cache := place.open())
+        if not keys.is_bound and key_function is None and keys.is_recorded:
+            calls.bind(cache, keys.prefix, function, ttl, fresh, keys.parameters, keys.bindings)
+            keys.is_bound = True
+        if (key := keys.find(arguments, named)) is None:
+            return function(*arguments, **named)
         return cache._get_or_call(key, function, arguments, named, ttl, fresh)
 
     async def awaited(*arguments: Any, **named: Any) -> Any:
-        cache, key = place.open(), key_of(arguments, named)
+        if (key := subject.get_keys(cache := place.open()).find(arguments, named)) is None:
+            return await function(*arguments, **named)
         found = cache._cached(key)
         if found is _MISSING:
             call = partial(function, *arguments, **named)
@@ -314,10 +468,11 @@ def _memoized(
     def cache_clear() -> None:
         cache = place.open()
         cache._reset_counts()
-        cache.invalidate(*(key for key in cache._stored_keys() if str(key).startswith(prefix())))
+        cache.invalidate(*cache._stored_keys(_identity(function, "")))
 
     def cache_invalidate(*arguments: Any, **named: Any) -> None:
-        place.open().invalidate(key_of(arguments, named))
+        cache = place.open()
+        cache.invalidate(*subject.get_keys(cache).list_all(arguments, named))
 
     wrapper = functools.wraps(function)(
         awaited if inspect.iscoroutinefunction(function) else called

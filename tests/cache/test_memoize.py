@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from processes import environment, eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.caches.cache import call_key
+from dsm_native.cache import variants
 from dsm_native.cache.settings import CacheSettings
 
 calls = []
@@ -53,7 +55,7 @@ def _reset_calls(shared):
 
 def test_a_result_is_computed_once():
     assert [double(2), double(2), double(2, plus=1), double(number=2)] == [[4], [4], [5], [4]]
-    assert calls == [2, 2, 2]  # by position, with plus, by name
+    assert calls == [2, 2]
     double(2).append("mine")
     assert double(2) == [4]
     assert double.__wrapped__(2) == [4]
@@ -62,7 +64,7 @@ def test_a_result_is_computed_once():
     double(2), double(3)
     after = double.cache_info()
     assert (after.hits - before.hits, after.misses - before.misses) == (1, 1)
-    assert after.currsize == 4
+    assert after.currsize == 3
 
 
 def test_other_processes_share_the_result():
@@ -252,8 +254,7 @@ def test_closures_are_distinguished_by_their_variables():
 
 
 def test_incomparable_values_never_share_a_result():
-    with pytest.warns(RuntimeWarning, match="make that object a global"):
-        assert [enclosing(memoryview(text), bytes)() for text in (b"a", b"b")] == [b"a", b"b"]
+    assert [enclosing(memoryview(text), bytes)() for text in (b"a", b"b")] == [b"a", b"b"]
 
 
 def test_one_result_can_be_invalidated():
@@ -261,6 +262,128 @@ def test_one_result_can_be_invalidated():
     double.cache_invalidate(2)
     double(1), double(2), double(2, plus=1)
     assert calls == [1, 2, 2, 2]
+
+
+def bind_all(a, b=1, /, c=(0.0,), *rest, d=True, **named):
+    calls.append(None)
+    return repr((a, b, c, rest, d, sorted(named.items())))
+
+
+def bind_some(a, b=1, *, d=0.0):
+    calls.append(None)
+    return repr((a, b, d))
+
+
+VALUES = st.sampled_from([1, True, 0.0, -0.0, (0.0,), (-0.0,), "_"])
+CALLS = st.tuples(st.lists(VALUES, max_size=4), st.dictionaries(st.sampled_from("abcd"), VALUES))
+
+
+@pytest.mark.parametrize("function", [bind_all, bind_some])
+@hypothesis.settings(max_examples=30, derandomize=True)
+@hypothesis.given(st.lists(CALLS, min_size=10, max_size=30))
+def test_calls_share_a_result_exactly_if_they_bind_alike(function, spellings):
+    (memoized := dsm.memoize("results")(function)).cache_clear()
+    known = set()
+    for arguments, named in spellings:
+        try:
+            expected = function(*arguments, **named)
+        except TypeError:
+            with pytest.raises(TypeError):
+                memoized(*arguments, **named)
+            continue
+        calls.clear()
+        assert memoized(*arguments, **named) == expected
+        assert len(calls) == (expected not in known)
+        known.add(expected)
+
+
+def test_defaults_below_a_decorator_are_not_guessed():
+    @dsm.memoize("results")
+    @functools.wraps(bind_some)
+    def with_first(*arguments, **named):
+        return bind_some(0, *arguments, **named)
+
+    assert [with_first(5), with_first(5, d=1)] == ["(0, 5, 0.0)", "(0, 5, 1)"]
+    assert inspect.signature(with_first) == inspect.signature(bind_some)
+    with pytest.raises(TypeError):
+        with_first(5, 1)
+
+
+def define(source, **names):
+    names |= {"__name__": "shop", "dsm": dsm, "calls": calls}
+    exec(source, names)
+    return names
+
+
+SHOP = """
+def shipping(): return 5
+class Cart:
+    RATE = 1
+@dsm.memoize("results", version=VERSION)
+def price(net, rebate=0):
+    calls.append(net)
+    return net - rebate + TAX + shipping() * Cart.RATE
+"""
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        "TAX = 8",
+        "def shipping(): return 6",
+        "shipping.__code__ = (lambda: 6).__code__",
+        "Cart.RATE = 1.2",
+    ],
+)
+@pytest.mark.parametrize(("version", "expected"), [(None, 113), ("1", 112)])
+def test_later_definition_counts_at_once_unless_there_is_a_version(edit, version, expected):
+    shop = define(SHOP, TAX=7, VERSION=version)
+    assert [shop["price"](100) for _ in range(3)] == [112] * 3
+    exec(edit, shop)
+    assert shop["price"](100) == expected
+    assert define(SHOP, TAX=7, VERSION=version)["price"](100) == 112
+    assert len(calls) == 1 + (version is None)
+
+
+def test_another_version_has_its_own_results():
+    prices = [define(SHOP, TAX=7, VERSION=version)["price"](1) for version in "121"]
+    assert (prices, calls) == ([13] * 3, [1, 1])
+    with pytest.raises(dsm.ArgumentTypeError, match="version"):
+        dsm.memoize("results", version=1)
+
+
+@pytest.mark.parametrize("count", [3, variants.VARIANTS_MAX + 2])
+def test_invalidation_reaches_a_call_under_every_fingerprint(count):
+    source = SHOP.replace("price", name := f"price{count}")
+    prices = [define(source, TAX=tax, VERSION=None)[name] for tax in range(count)]
+    for drop, expected in (
+        (lambda: None, [100, 200]),
+        (lambda: prices[0].cache_invalidate(net=100, rebate=0), [100]),
+        (prices[0].cache_clear, [100, 200]),
+    ):
+        calls.clear()
+        drop()
+        assert [price(100) + price(200) for price in prices] == [*range(310, 310 + 2 * count, 2)]
+        assert calls == expected * count
+
+
+class Order:
+    FEE = 1
+
+    @dsm.memoize("results")
+    def total(self):
+        calls.append(None)
+        return self.FEE
+
+
+def test_class_of_an_argument_counts_and_is_reached_by_an_invalidation(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(Order, "FEE", 2)
+        assert Order().total() == 2
+    assert [Order().total(), Order().total(), len(calls)] == [1, 1, 2]
+    Order.total.cache_invalidate(Order())
+    monkeypatch.setattr(Order, "FEE", 2)
+    assert [Order().total(), len(calls)] == [2, 3]
 
 
 def test_a_key_function_leaves_arguments_out():
@@ -277,7 +400,10 @@ def test_a_key_function_leaves_arguments_out():
 
 
 @hypothesis.given(
-    st.lists(st.integers() | st.none() | st.text(st.characters(max_codepoint=130)), max_size=5)
+    st.lists(
+        st.integers() | st.floats() | st.none() | st.text(st.characters(max_codepoint=130)),
+        max_size=5,
+    )
 )
 def test_native_keys_are_the_calls_as_written(arguments):
     for prefix in ("f@1", "f" * 230):

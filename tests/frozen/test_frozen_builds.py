@@ -67,11 +67,11 @@ def test_renamed_source_causes_a_build(project):
     assert project.builds == 2
 
 
-def test_copy_of_the_directory_builds_nothing(project, tmp_path_factory):
-    project.open()
+def test_copy_of_the_directory_builds_nothing_given_a_version(project, tmp_path_factory):
+    project.open(version="1")
     copy = Project(tmp_path_factory.mktemp("copy"))
     shutil.copyfile(project.path, copy.path)
-    assert (copy.open(), copy.builds) == (["old"], 0)
+    assert (copy.open(version="1"), copy.builds) == (["old"], 0)
 
 
 def test_sources_may_change_their_order_but_not_swap_their_contents(project):
@@ -155,8 +155,8 @@ def test_truncated_file_is_built_again_with_a_warning(project, caplog, length):
 
 def test_file_that_needs_pickle_is_kept_for_the_corrected_call(project):
     with pytest.raises(dsm.ValueTypeError, match=r"pathlib.*allow_pickle"):
-        project.open(build=lambda: [Path("a")])
-    assert project.open(allow_pickle=True) == [Path("a")]
+        project.open(build=lambda: [Path("a")], version="1")
+    assert project.open(allow_pickle=True, version="1") == [Path("a")]
 
 
 def test_link_and_private_mode_survive_a_replacement(project):
@@ -170,7 +170,7 @@ def test_link_and_private_mode_survive_a_replacement(project):
 def test_build_may_change_the_working_directory(project, monkeypatch):
     monkeypatch.chdir(project.path.parent)
     dsm.open_frozen("words.frozen", build=lambda: [os.chdir("/")], sources=["source.txt"])
-    assert project.open() == [None]
+    assert dsm.open_frozen(project.path, sources=project.source) == [None]
 
 
 def test_build_that_opens_its_own_file_raises(project):

@@ -175,7 +175,7 @@ def test_corruption_shows_at_the_first_read_of_its_block(path):
     data = path.read_bytes()
     path.unlink()
     path.write_bytes(data.replace(b"text 2500", b"text 2501"))
-    texts = dsm.open_frozen(path)[0]
+    texts = dsm.open_frozen(path, verify=False)[0]
     assert texts[0] == "text 0"
     with pytest.raises(dsm.CorruptError, match=r"value\.frozen"):
         texts[2500]
@@ -226,7 +226,7 @@ before = set(sys.modules)
 import dsm_native as dsm
 table = dsm.open_frozen(sys.argv[1], build=dict)
 assert table["key 7"]["id"] == 7
-slow = "re typing pickle json numpy multiprocessing logging dsm_native.cluster".split()
+slow = "ast dis pickle json numpy multiprocessing logging dsm_native.cluster".split()
 print(sorted(set(slow) & set(sys.modules) - before))
 
 import multiprocessing

@@ -30,7 +30,8 @@ for request in sys.stdin:
     if request == "reload\\n":
         importlib.reload(library)
     if request != "fork\\n" or os.fork() == 0:
-        (price,) = dsm.open_frozen("prices", build=build, sources=sources, allow_pickle=True)
+        options = {"sources": sources, "version": "1", "allow_pickle": True}
+        (price,) = dsm.open_frozen("prices", build=build, **options)
         print(getattr(price, "amount", price), flush=True)
         if request == "fork\\n":
             os._exit(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import multiprocessing
 import operator
 import os
@@ -124,6 +125,23 @@ def test_worker_that_lacks_the_file_stores_nothing_in_its_place(table, monkeypat
         assert "key" not in cluster.default
 
 
+@pytest.mark.parametrize("is_open", [True, False])
+def test_view_that_returns_after_a_new_build_does_not_hang_a_standard_pool(is_open):
+    dsm.save_frozen("t.frozen", [[1978]])
+    tables = [dsm.open_frozen("t.frozen", by_path=True)]
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        data = pool.apply(pickle.dumps, [tables[0][0]])
+    dsm.save_frozen("t.frozen", [[1979]])
+    if is_open:
+        assert pickle.loads(data) == [1978]
+        return
+    tables.clear()
+    gc.collect()
+    view = pickle.loads(data)
+    with pytest.raises(dsm.UsageError, match="has been replaced"):
+        len(view)
+
+
 class Unpickled:
     def __init__(self, value):
         self.data = pickle.dumps(value)
@@ -167,15 +185,13 @@ def test_receiver_needs_allow_pickle_as_the_sender_does():
     assert pickle.loads(pickle.dumps(view)) == [Path("a")]
 
 
-def test_attributes_go_by_path_and_a_bare_array_warns(caplog):
+def test_attributes_go_by_path(caplog):
     def open_value(name, value, **options):
         return dsm.open_frozen(name, build=lambda: value, by_path=True, **options)
 
     words = types.SimpleNamespace(words=[*map(str, range(9999))])
     data = pickle.dumps(open_value("t.frozen", words, attributes=True, allow_pickle=True))
     assert (len(data) < 900, pickle.loads(data), caplog.text) == (True, words, "")
-    open_value("array", np.zeros(1 << 18))
-    assert "covers only the frozen containers in 'array'" in caplog.text
 
 
 def test_worker_of_joblib_gets_the_classes_of_the_script():
@@ -194,8 +210,10 @@ print(joblib.Parallel(2)(joblib.delayed(lambda it: it[0].x)(points) for _ in ran
 def test_option_must_be_a_bool_and_causes_no_build(table, option):
     with pytest.raises(dsm.ArgumentTypeError, match=option):
         dsm.open_frozen("t.frozen", **{option: "no"})
+    inode = os.stat("t.frozen").st_ino
     for value in True, False:
-        assert dsm.open_frozen("t.frozen", build=list, **{option: value}) == TABLE
+        assert dsm.open_frozen("t.frozen", build=lambda: TABLE, **{option: value}) == TABLE
+        assert os.stat("t.frozen").st_ino == inode
 
 
 def list_advice(view):

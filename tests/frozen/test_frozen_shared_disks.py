@@ -81,9 +81,9 @@ def test_slower_host_keeps_its_draft_and_then_uses_the_faster_ones_file(locks, m
         return ["slow"]
 
     with ThreadPoolExecutor(1) as thread:
-        slow = thread.submit(dsm.open_frozen, "t", build=build_slowly)
+        slow = thread.submit(dsm.open_frozen, "t", build=build_slowly, version="1")
         assert is_building.wait(60)
-        fast = dsm.open_frozen("t", build=lambda: ["fast"])
+        fast = dsm.open_frozen("t", build=lambda: ["fast"], version="1")
         drafted = list_work()
         may_finish.set()
         assert (fast, slow.result()) == (["fast"], ["fast"])
@@ -149,9 +149,9 @@ def test_reader_with_a_build_holds_a_file_that_it_has_not_built(locks):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(drafts, "create_locks", lambda _: None)
         patch.setattr(nfs_files, "create_locks", lambda _: None)
-        dsm.open_frozen("t", build=lambda: [bytes(9999)])
+        dsm.open_frozen("t", build=lambda: [bytes(9999)], version="1")
     assert os.listdir() == ["t"]
-    table = dsm.open_frozen("t", build=list)
+    table = dsm.open_frozen("t", build=list, version="1")
     dsm.save_frozen("t", [2])
     assert (table, list_work()) == ([bytes(9999)], [".retired"])
 
@@ -213,6 +213,30 @@ def test_writer_on_the_server_itself_respects_the_holds_of_clients():
     del hold
     dsm.save_frozen("t", [3])
     assert list_work() == []
+
+
+@pytest.mark.parametrize("last_step", range(1, 4))
+def test_file_is_never_missing_while_a_writer_that_may_not_link_replaces_it(monkeypatch, last_step):
+    def refuse_link(*_arguments):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    def rename(old, new):
+        os.replace(old, new)
+        found.append(dsm.open_frozen("t")[0])
+        if len(found) == last_step:
+            raise KeyboardInterrupt
+
+    found = []
+    dsm.save_frozen("t", [1])
+    work_folders.create_locks(os.getcwd())
+    monkeypatch.setattr(os, "link", refuse_link)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", rename)
+        with pytest.raises(KeyboardInterrupt):
+            dsm.save_frozen("t", [2])
+    assert [*found, dsm.open_frozen("t")[0]] == [*[1, 2, 2][:last_step], found[-1]]
+    dsm.save_frozen("t", [3])
+    assert (dsm.open_frozen("t"), list_work()) == ([3], [])
 
 
 @pytest.mark.parametrize("locks", ["global"], indirect=True)

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import collections
 import errno
+import fcntl
 import fractions
 import http
 import importlib
 import os
 import pickle
 import shutil
+import sqlite3
 import sys
 import tempfile
+import threading
 import types
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -21,7 +25,8 @@ from processes import run
 from small_shm import run_in_small_shm
 
 import dsm_native as dsm
-from dsm_native._frozen import drafts, sources
+from dsm_native._base import locked_files
+from dsm_native._frozen import drafts, file_origins, sources
 from dsm_native._frozen.file_format import FrozenFile
 from dsm_native._native.frozen import frozen
 
@@ -84,57 +89,33 @@ def test_directory_is_checked_without_build(change):
         dsm.open_frozen("table.frozen", sources=["data"])
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "is_change"),
-    [
-        ("p/f p/ham/a", "p/f p/spam/a", True),
-        ("cache/f p/x.py p/ham/a", "cache/f p/x.py p/spam/a", True),
-        ("cache/f d/ham/a d/ham/b", "cache/f d/ham/a d/spam/b", True),
-        ("p/f p/ham/a.py p/ham/b.py", "p/f p/ham/a.py p/spam/b.py", True),
-        ("p/cache/f p/a usr/b opt/x.py", "q/cache/f q/a usr/b opt/x.py", False),
-        ("p/f p/a p/v1/x.py p/v1/b", "p/f p/a p/v2/x.py p/v2/b", False),
-        ("cache/f d/a d/ham/b opt/x.py", "cache/f mnt/e/a mnt/e/ham/b opt/x.py", False),
-        ("p/f p/a", "cache/f p/a", False),
-        ("p/f p/1/a p/2/a", "p/f p/2/a p/3/a", True),
-        ("p/f p/a tmp12345678/ham/b", "p/f p/a tmp87654321/spam/b", True),
-    ],
-)
-def test_moved_source_is_a_change_and_a_moved_project_is_none(before, after, is_change):
-    (old_path, *old), (new_path, *new) = before.split(), after.split()
-    for path in old_path, new_path, *old, *new:
-        write(path)
-    is_built(old, old_path)
-    os.rename(old_path, new_path)
-    for path in {*old} - {*new}:
-        os.unlink(path)
-    assert is_built(new, new_path) == is_change
-
-
-@pytest.mark.parametrize("options", [{"prefix": "download"}, {"dir": "data"}])
-def test_source_in_a_new_temporary_folder_is_compared_by_content(options):
+@pytest.mark.parametrize(("version", "expected"), [(None, [1, 1, 1]), ("1", [1, 0, 1])])
+def test_path_of_a_source_counts_unless_there_is_a_version(version, expected):
     builds = []
     for text in "aab":
-        with tempfile.TemporaryDirectory(**options) as folder:
+        with tempfile.TemporaryDirectory() as folder:
             write(source := f"{folder}/rows.csv", text)
-            builds.append(is_built([source, "data/ham/0.txt"]))
-    assert builds == [True, False, True]
+            builds.append(is_built([source, "data/ham/0.txt"], version=version))
+    assert builds == expected
 
 
-@pytest.mark.parametrize("pattern", ["../scratch/job.%d", "../scratch/%d/tmp"])
-def test_source_in_the_tmpdir_of_each_job_counts_by_its_place_there(pattern, monkeypatch):
+def test_file_never_holds_the_paths_of_another_copy_of_the_project():
+    def list_paths():
+        folder = Path("data").absolute()
+        return dsm.open_frozen("t", build=lambda: [*map(str, folder.iterdir())], sources=folder)
+
+    list_paths()
+    os.chdir(shutil.copytree(".", "../copy"))
+    assert sorted(list_paths()) == [os.path.abspath(f"data/{name}") for name in ("ham", "spam")]
+
+
+def test_loaded_module_counts_only_by_its_content(monkeypatch):
     builds = []
-    for job, name in enumerate(["ham/a", "ham/a", "spam/a", "spam/a"]):
-        monkeypatch.setenv("TMPDIR", folder := os.path.abspath(pattern % job))
-        write(source := f"{folder}/{name}")
-        builds.append(is_built([source, "data/ham/0.txt"]))
-        shutil.rmtree("../scratch")
-    assert builds == [True, False, True, False]
-
-
-def test_two_installed_copies_of_a_source_share_one_file():
-    for name in "ab":
-        write(f"venv_{name}/rows.csv")
-    assert [is_built(f"venv_{name}/rows.csv") for name in "aba"] == [True, False, False]
+    for folder, text in ("one", "a"), ("two", "a"), ("two", "b"):
+        write(path := os.path.abspath(f"{folder}/rules.py"), text)
+        monkeypatch.setitem(sys.modules, "rules", types.SimpleNamespace(__file__=path))
+        builds.append(is_built(path))
+    assert builds == [True, False, True]
 
 
 def test_small_copied_source_leaves_no_stamps():
@@ -158,8 +139,7 @@ def test_directory_follows_links_and_skips_what_has_no_content():
     is_built("data")
     os.mkfifo("data/pipe")
     write("data/__pycache__/module.pyc")
-    os.symlink("data", "alias")
-    assert not is_built("alias")
+    assert not is_built("./data/")
     write("other/file", "new")
     assert is_built("data")
 
@@ -209,7 +189,7 @@ def test_copied_sources_are_hashed_once(listing, monkeypatch):
 
 
 def test_file_of_0_6_0_stays_current_and_its_source_is_hashed_once(monkeypatch):
-    monkeypatch.setattr(sources, "_UNPROVEN_BYTES_MAX", 0)
+    monkeypatch.setattr(sources, "UNPROVEN_BYTES_MAX", 0)
     os.chdir(shutil.copytree(Path(__file__).with_name("file_format_1"), "old"))
     os.renames("source.txt", "moved/source.txt")
     assert not is_built("moved/source.txt", version="1")
@@ -217,41 +197,130 @@ def test_file_of_0_6_0_stays_current_and_its_source_is_hashed_once(monkeypatch):
     assert not is_built("moved/source.txt", version="1")
 
 
-def test_empty_build_from_a_used_iterator_warns_and_is_replaced(caplog):
-    files = list_data()
-    is_built(files, create=lambda: [file.name for file in files])
-    assert "pass a directory or a list" in caplog.text
-    assert is_built([*list_data()])
+def save_without_origin(monkeypatch, listed):
+    """Build a file as release 0.8.0 did."""
+    with monkeypatch.context() as patch:
+        patch.setattr(file_origins.Origin, "hash_code", lambda _: None)
+        patch.setattr(file_origins.Origin, "list_paths", lambda *_: None)
+        assert is_built(listed)
+
+
+@pytest.mark.parametrize("edit", [{"create": lambda: [2]}, {"sources": "../copy/data"}])
+def test_file_without_an_origin_is_kept_and_later_edits_count(edit, monkeypatch):
+    save_without_origin(monkeypatch, "data")
+    os.chdir(shutil.copytree(".", "../copy"))
+    assert [is_built("data"), is_built("data")] == [False, False]
+    assert is_built(**{"sources": "data"} | edit)
+    assert sorted(os.listdir()) == ["data", "table.frozen"]
+
+
+def test_file_without_an_origin_notices_a_moved_source(monkeypatch):
+    save_without_origin(monkeypatch, "data/ham/1.txt")
+    CHANGES["move"]()
+    assert is_built("data/spam/1.txt")
+
+
+def test_iterator_that_the_build_needs_too_is_refused():
+    files, holder = list_data(), types.SimpleNamespace(files=list_data())
+    builds = (files, lambda: {"names": [*map(str, files)]}), (holder.files, lambda: [*holder.files])
+    for listed, build in builds:
+        with pytest.raises(dsm.UsageError, match="pass a directory or a list"):
+            dsm.open_frozen("table.frozen", build=build, sources=listed)
+    assert os.listdir() == ["data"]
 
 
 def test_empty_build_with_listed_sources_is_correct(caplog):
-    dsm.open_frozen("table.frozen", build=list, sources=[*list_data()])
-    assert (is_built([*list_data()]), caplog.text) == (False, "")
+    assert [is_built([*list_data()], create=list) for _ in range(2)] == [True, False]
+    assert caplog.text == ""
 
 
-def test_file_on_a_read_only_mount_serves_after_a_move():
+def test_outdated_file_on_a_read_only_mount_raises():
     is_built("data")
     CHANGES["move"]()
     script = """
-import logging, sys, dsm_native as dsm
-logging.basicConfig(stream=sys.stdout)
-print(dsm.open_frozen("../project/table.frozen", build=list, sources="data"))
+import dsm_native as dsm
+try:
+    dsm.open_frozen("../project/table.frozen", build=list, sources="data")
+except PermissionError as error:
+    print(*error.__notes__)
 """
     output = run_in_small_shm(script, prelude="mount --bind -o ro ../project ../project &&")
-    assert "the directory is read-only" in output
-    assert output.endswith("[1]\n")
+    assert "must be built, because a file has moved" in output
 
 
-@pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
-def test_read_only_file_serves_after_a_move_but_not_after_an_edit(listing, monkeypatch, caplog):
-    is_built(listing())
-    deny_drafts(monkeypatch)
-    CHANGES["move"]()
-    assert not is_built(listing())
-    assert ["has moved" in message for message in caplog.messages] == [True]
-    write("data/ham/0.txt", "x")
-    with pytest.raises(PermissionError):
-        is_built(listing())
+def is_locked(path):
+    script = (
+        "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    )
+    return "BlockingIOError" in run(script, os.path.abspath(path)).stderr
+
+
+@pytest.mark.parametrize("path", ["table.frozen", "data/table.db"])
+def test_reading_the_sources_keeps_the_locks_of_the_program(path):
+    with closing(sqlite3.connect("data/app.db")) as database, open("data/pid", "w") as other:
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE rows(n)")
+        fcntl.lockf(other, fcntl.LOCK_EX)
+        for version in "123":
+            assert is_built(["data", "data/app.db-shm"], path, version=version)
+        assert [*map(is_locked, ["data/app.db", "data/app.db-shm", "data/pid"])] == [True] * 3
+        assert len(locked_files._retained) == 2
+    is_built("data/ham", path)
+    assert not locked_files._retained
+
+
+def test_database_stays_open_while_another_thread_could_lock_it():
+    with closing(sqlite3.connect("data/app.db")) as database:
+        database.execute("CREATE TABLE rows(n)")
+    (thread := threading.Thread(target=(is_done := threading.Event()).wait)).start()
+    try:
+        is_built("data")
+        assert locked_files.find_retained(os.stat("data/app.db"))
+    finally:
+        is_done.set()
+        thread.join()
+        locked_files._retained.clear()
+
+
+@pytest.mark.parametrize("source", ["data", "data/app.db"])
+def test_commit_to_the_log_of_a_database_counts_and_a_read_does_not(source):
+    def read():
+        return [database.execute("SELECT count(*) FROM rows").fetchone()[0]]
+
+    with closing(sqlite3.connect("data/app.db", isolation_level=None)) as database:
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE rows(n)")
+        for count in range(1, 3):
+            database.execute("INSERT INTO rows VALUES (1)")
+            assert [is_built(source, create=read) for _ in range(2)] == [True, False]
+            assert dsm.open_frozen("table.frozen") == [count]
+
+
+@pytest.mark.parametrize(
+    ("private", "mode", "expected"),
+    [
+        ("data/ham/1.txt", 0o644, 0o444),
+        ("data/ham/1.txt", 0o640, 0o440),
+        ("data/ham/1.txt", 0o600, 0o400),
+        ("data/ham", 0o700, 0o400),
+        (".", 0o700, 0o444),
+    ],
+)
+def test_file_and_its_draft_are_no_more_readable_than_the_sources(private, mode, expected):
+    def read_draft():
+        return [os.stat(".table.frozen.draft").st_mode & 0o444]
+
+    for path in Path().rglob("*"):
+        path.chmod(0o755)
+    os.chmod(private, mode)
+    umask = os.umask(0o022)
+    try:
+        for version in "12":
+            table = dsm.open_frozen(
+                "table.frozen", build=read_draft, sources="data", version=version
+            )
+            assert table == [expected] == [os.stat("table.frozen").st_mode & 0o777]
+            os.chmod("table.frozen", 0o444)
+    finally:
+        os.umask(umask)
 
 
 def forget_library():
@@ -344,7 +413,7 @@ def test_environments_that_take_turns_stop_building_and_each_get_their_own_value
 def test_check_of_the_modules_imports_none():
     is_word_built(WRAPPERS["item"])
     forget_library()
-    assert not is_word_built()
+    assert not is_word_built(WRAPPERS["item"])
     assert "lexicon" not in sys.modules
 
 
@@ -360,65 +429,18 @@ def test_process_that_outlives_an_upgrade_does_not_save_old_instances_as_current
 
 
 @pytest.mark.usefixtures("library")
-def test_read_only_file_serves_after_an_upgrade(monkeypatch, caplog):
-    is_word_built()
-    install(base="size = 1")
-    forget_library()
-    deny_drafts(monkeypatch)
-    assert not is_word_built()
-    assert "base.py" in caplog.text
-
-
-@pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("stream", [None, list])
-@pytest.mark.parametrize("build", [list, lambda: os.listdir("raw"), lambda: ([], np.zeros(0))])
-def test_failed_or_empty_build_after_an_upgrade_leaves_the_old_file(build, stream, caplog):
-    is_word_built(lambda word: [word], stream=stream)
+@pytest.mark.parametrize(
+    ("build", "error"), [(list, dsm.UsageError), (lambda: os.listdir("raw"), FileNotFoundError)]
+)
+def test_failed_or_empty_build_after_an_upgrade_raises_and_leaves_the_file(build, error, stream):
+    options = {"stream": stream, "version": "1"}
+    is_word_built(lambda word: [word], **options)
     install(base="pass  # a comment")
     forget_library()
-    for _ in range(2):
-        words = dsm.open_frozen("table.frozen", build=build, stream=stream, allow_pickle=True)
-        assert words[0].text == "a"
-    assert ["base.py" in message for message in caplog.messages] == [True]
-    assert is_word_built(lambda word: [word], stream=stream)
-
-
-Record = types.SimpleNamespace
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "is_lost"),
-    [
-        ({"rows": [1], "count": 1}, {"rows": [], "count": 0}, True),
-        (([1], 1), ([], 0), True),
-        (Record(name="a", rows=[1]), Record(name="a", rows=[]), True),
-        (Record(size=1), Record(size=1, note=None, tags=[]), False),
-        ([Record(size=1)], [Record(size=1, note=None, tags=[])], False),
-        ({"a": 1, "b": 2}, {"a": 1, "b": None}, False),
-        ({"rows": [1], "errors": [2]}, {"rows": [1], "errors": []}, False),
-    ],
-)
-def test_record_counts_as_empty_only_if_it_has_lost_its_rows(old, new, is_lost):
-    options = {"sources": "data", "allow_pickle": True}
-    dsm.open_frozen("table.frozen", build=lambda: old, **options)
-    CHANGES["move"]()
-    assert dsm.open_frozen("table.frozen", build=lambda: new, **options) == [new, old][is_lost]
-
-
-@pytest.mark.parametrize("has_handler", [False, True])
-def test_old_file_serves_after_an_exit_of_the_build_but_not_of_a_handler(has_handler):
-    is_built("data")
-    CHANGES["move"]()
-    script = f"""
-import os, signal, sys, dsm_native as dsm
-os.chdir({os.getcwd()!r})
-def build():
-    signal.raise_signal(signal.SIGTERM) if {has_handler} else sys.exit(1)
-if {has_handler}:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-print(dsm.thaw(dsm.open_frozen("table.frozen", build=build, sources="data")))
-"""
-    assert run(script).stdout == ("" if has_handler else "[1]\n")
+    with pytest.raises(error):
+        dsm.open_frozen("table.frozen", build=build, allow_pickle=True, **options)
+    assert dsm.open_frozen("table.frozen", allow_pickle=True)[0].text == "a"
 
 
 @pytest.mark.parametrize("list_sources", [lambda: "data", lambda: [*Path("data").glob("*.frozen")]])
@@ -429,16 +451,17 @@ def test_check_of_a_current_file_opens_no_frozen_source(list_sources, monkeypatc
     assert not is_built(list_sources())
 
 
-def test_empty_build_replaces_data_after_an_edit_but_not_after_a_move():
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_empty_build_replaces_the_file_only_after_a_change_of_the_data(change):
     is_built("data")
-    CHANGES["move"]()
-    assert dsm.open_frozen("table.frozen", build=list, sources="data") == [1]
-    write("data/ham/0.txt", "x")
+    with pytest.raises(dsm.UsageError, match="only code has changed"):
+        is_built("data", create=tuple)
+    change()
     with pytest.raises(ZeroDivisionError):
         is_built("data", create=lambda: 1 / 0)
+    assert dsm.open_frozen("table.frozen") == [1]
     assert dsm.open_frozen("table.frozen", build=list, sources="data") == []
-    CHANGES["relabel"]()
-    assert [is_built("data", create=list), is_built("data")] == [True, False]
+    assert dsm.open_frozen("table.frozen", build=dict, sources="data") == {}
 
 
 @pytest.mark.usefixtures("library")

@@ -34,7 +34,7 @@ def path(tmp_path, monkeypatch):
 
 def save(path, value, allow_pickle=False, **options):
     dsm.save_frozen(path, value, **options)
-    assert os.listdir(path.parent) == [path.name]
+    assert {*os.listdir(path.parent)} - {f".{path.name}.stamps"} == {path.name}
     return dsm.open_frozen(path, verify=True, allow_pickle=allow_pickle)
 
 

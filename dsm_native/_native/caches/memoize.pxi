@@ -1,15 +1,30 @@
 # Part of cache.pyx: the keys of calls, and the fast path of a memoized function.
 
 
+class Omitted:
+    """Stands for an argument that has its default, in the key of a call."""
+
+    def __repr__(self):
+        return "_"
+
+    def __reduce__(self):
+        return "OMITTED"
+
+
+OMITTED = Omitted()
+cdef object OMITTED_ARGUMENT = OMITTED
+cdef dict NO_KEYWORDS = {}
+
+
 cdef inline Py_ssize_t append_text(char *text, Py_ssize_t at, const char *part,
                                    size_t length) noexcept:
     memcpy(text + at, part, length)
     return at + length
 
 
-cdef inline Py_ssize_t append_repr(char *text, Py_ssize_t at, object argument) noexcept:
-    # Appends repr(argument) for a 64-bit int, a bool, None or a simple ASCII str. Returns the end,
-    # or -1.
+cdef inline Py_ssize_t append_repr(char *text, Py_ssize_t at, object argument) except -2:
+    # Appends repr(argument) for a 64-bit int, a float, a bool, None or a simple ASCII str. Returns
+    # the end, or -1.
     cdef char digits[20]
     cdef int overflow = 0, count = 0
     cdef int64_t number
@@ -37,6 +52,11 @@ cdef inline Py_ssize_t append_repr(char *text, Py_ssize_t at, object argument) n
         return append_text(text, at, b"True", 4)
     if argument is False:
         return append_text(text, at, b"False", 5)
+    if argument is OMITTED_ARGUMENT:
+        return append_text(text, at, b"_", 1)
+    if type(argument) is float:
+        number_text = repr(argument)
+        return append_text(text, at, <const char *>PyUnicode_DATA(number_text), len(number_text))
     if type(argument) is not str or not PyUnicode_IS_COMPACT_ASCII(argument):
         return -1
     length, characters = PyUnicode_GET_LENGTH(argument), <const char *>PyUnicode_DATA(argument)
@@ -100,6 +120,176 @@ cpdef object call_key(str prefix, tuple arguments, dict named=None):
     return key
 
 
+@cython.final
+cdef class Parameters:
+    """Gives all spellings of a call the same arguments.
+
+    The result has a place for each parameter, and then the remaining arguments. A default is
+    omitted, because it may differ between processes. An invalid call never equals a valid one.
+
+    Args:
+        names: The positional parameters, and then the keyword-only ones.
+        nameless: The number of positional-only parameters.
+        positional: The number of all positional parameters.
+        defaults: The default of each parameter, or the missing marker.
+        literals: The repr of each default that is equal only to values with that repr, or None.
+    """
+
+    cdef tuple names, defaults, literals
+    cdef Py_ssize_t nameless, positional, required
+
+    def __cinit__(self, tuple names not None, Py_ssize_t nameless, Py_ssize_t positional,
+                  tuple defaults not None, tuple literals not None):
+        self.names, self.defaults, self.literals = names, defaults, literals
+        self.nameless, self.positional = nameless, positional
+        while self.required < positional and defaults[self.required] is MISSING:
+            self.required += 1
+
+    cdef inline bint is_normal(self, tuple arguments, dict named) noexcept:
+        return not named and len(arguments) <= self.required
+
+    cdef bint is_default(self, Py_ssize_t index, object value) except -1:
+        default, kind = self.defaults[index], type(value)
+        if value is default:
+            return True
+        if kind is not type(default) or kind is bool or self.literals[index] is None:
+            return False
+        if kind is int or kind is str or kind is bytes or (kind is float and value):
+            return value == default
+        if kind is tuple and len(value) != len(default):
+            return False
+        return repr(value) == self.literals[index]
+
+    cpdef tuple normalize(self, tuple arguments, dict named):
+        """Return the positional and the keyword arguments that stand for a call."""
+        if self.is_normal(arguments, named):
+            return arguments, named
+        cdef Py_ssize_t index, given = min(len(arguments), self.positional), used = 0, end = 0
+        cdef list places = []
+        for index in range(len(self.names)):
+            if index < given:
+                value = arguments[index]
+            elif index >= self.nameless and named:
+                value = named.get(self.names[index], MISSING)
+                used += value is not MISSING
+            else:
+                value = MISSING
+            if value is MISSING or self.is_default(index, value):
+                value = OMITTED_ARGUMENT
+            else:
+                end = index + 1
+            places.append(value)
+        if len(arguments) > given:
+            places += arguments[given:]
+        elif end < len(places):
+            del places[end:]
+        if used == len(named):
+            return tuple(places), NO_KEYWORDS
+        rest = dict(named)  # an argument that is given twice stays in it
+        for name in self.names[max(given, self.nameless):]:
+            rest.pop(name, None)
+        return tuple(places), rest
+
+
+cdef extern from *:
+    """
+    #if PY_VERSION_HEX < 0x030C0000
+    #define dsm__dict_version(mapping) (((PyDictObject *)(mapping))->ma_version_tag)
+    #else
+    #define dsm__dict_version(mapping) 0
+    #endif
+    #define dsm__type_dict(kind) (((PyTypeObject *)(kind))->tp_dict)
+    """
+    uint64_t dict_version "dsm__dict_version"(object mapping) noexcept  # 0 if it is unknown
+    PyObject *type_dict "dsm__type_dict"(object kind) noexcept
+    PyObject *PyFunction_GET_CODE(PyObject *function) noexcept
+    PyObject *PyTuple_GET_ITEM(object items, Py_ssize_t index) noexcept
+    bint PyDict_Next(object mapping, Py_ssize_t *position, PyObject **key,
+                     PyObject **value) noexcept
+
+
+cdef struct Binding:
+    Py_ssize_t position  # in the namespace, which is faster to check than a lookup
+    PyObject *name
+    PyObject *value
+
+
+@cython.final
+cdef class Bindings:
+    """Notices that a name of a module or a class has got another value.
+
+    Args:
+        owner: A class, or the dict of a module.
+        values: The expected value of each name, or the missing marker.
+        others: The bindings of further namespaces, or None.
+        functions: Functions whose code must stay too. IPython's autoreload replaces it in place.
+    """
+
+    cdef dict namespace
+    cdef list retained, absent
+    cdef tuple functions, codes
+    cdef Binding *bindings
+    cdef Py_ssize_t count
+    cdef uint64_t version  # of the namespace at the last successful check
+    cdef Bindings others
+
+    def __cinit__(self, owner, dict values not None, Bindings others, tuple functions=()):
+        cdef Py_ssize_t position = 0, start = 0
+        cdef PyObject *key
+        cdef PyObject *value
+        self.namespace = <dict>type_dict(owner) if isinstance(owner, type) else owner
+        self.others, self.retained = others, [*values.values()]
+        self.functions, self.codes = functions, tuple([it.__code__ for it in functions])
+        self.absent = [name for name in values if values[name] is MISSING]
+        self.bindings = <Binding *>PyMem_Malloc(len(values) * sizeof(Binding) + 1)
+        if self.bindings == NULL:
+            raise MemoryError()
+        with cython.critical_section(self.namespace):
+            while self.count < len(values) and PyDict_Next(self.namespace, &position, &key, &value):
+                if type(<object>key) is str and <object>key in values:
+                    self.retained.append(<object>key)
+                    value = <PyObject *>values[<object>key]
+                    self.bindings[self.count] = Binding(start, key, value)
+                    self.count += 1
+                start = position
+
+    def __dealloc__(self):
+        PyMem_Free(self.bindings)
+
+    cdef bint match(self) except -1:
+        cdef Py_ssize_t index, position
+        cdef PyObject *key
+        cdef PyObject *value
+        with cython.critical_section(self.namespace):
+            for index in range(self.count):
+                position = self.bindings[index].position
+                if (not PyDict_Next(self.namespace, &position, &key, &value)
+                        or key != self.bindings[index].name or value != self.bindings[index].value):
+                    return False
+        for name in self.absent:
+            if name in self.namespace:
+                return False
+        return True
+
+    cpdef bint are_current(self) except -1:
+        """Return whether all names have their expected values. A false alarm is possible."""
+        cdef uint64_t version
+        cdef Py_ssize_t index
+        while self is not None:
+            for index in range(len(self.functions)):
+                if (PyFunction_GET_CODE(PyTuple_GET_ITEM(self.functions, index))
+                        != PyTuple_GET_ITEM(self.codes, index)):
+                    return False
+            version = dict_version(self.namespace)
+            if not version or version != self.version:
+                if not self.match():
+                    return False
+                if version:
+                    self.version = version
+            self = self.others
+        return True
+
+
 # Parts of a call's id that equal no argument.
 cdef object TRUE_ID = object(), FALSE_ID = object(), KEYWORDS_ID = object()
 
@@ -151,13 +341,15 @@ cdef inline bint is_small_and_immutable(object value) noexcept:
 
 
 cdef class Calls:
-    """The fast path of one memoized function, for ints, strings, bools and None as arguments.
+    """The fast path of one memoized function, for numbers, strings, bools and None as arguments.
 
     It keeps process-local copies of a few small immutable results, as `live=True` does for all.
     """
 
     cdef CacheCore cache
     cdef str prefix
+    cdef Parameters parameters
+    cdef Bindings bindings  # for which the prefix holds
     cdef object function, ttl, fresh
     cdef dict copies  # by call_id
     cdef uint64_t refused  # results that found `copies` full
@@ -165,42 +357,52 @@ cdef class Calls:
     def __reduce__(self):
         return Calls, ()  # with its function, to another process
 
-    def bind(self, CacheCore cache not None, str prefix not None, function, ttl, fresh):
-        """Use this cache from now on, as long as its cluster runs."""
-        if cache is not self.cache:
+    def bind(self, CacheCore cache not None, str prefix not None, function, ttl, fresh,
+             Parameters parameters=None, Bindings bindings=None):
+        """Use this cache from now on, as long as its cluster runs and the bindings are current."""
+        if cache is not self.cache or bindings is not self.bindings:
             copies = {}
             with cython.critical_section(self):
                 _previous = (self.cache, self.copies, self.prefix, self.function, self.ttl,
-                             self.fresh)
+                             self.fresh, self.parameters, self.bindings)
                 stop_threads()  # calls take no lock
                 self.prefix, self.function, self.ttl, self.fresh = prefix, function, ttl, fresh
+                self.parameters, self.bindings = parameters, bindings
                 self.copies, self.cache = copies, cache
                 resume_threads()
 
     def call(self, tuple arguments not None, dict named not None, /):
         """Return the result, or the missing marker if the call needs the general path."""
         cdef CacheCore cache = self.cache
-        cdef dict copies = self.copies  # both stay valid while another thread binds again
+        cdef dict copies = self.copies  # these stay valid while another thread binds again
+        cdef Bindings bindings = self.bindings
+        cdef str prefix = self.prefix
         cdef Copy copy
         cdef Verdict verdict
         call = call_id(arguments, named)
-        if (call is MISSING or cache is None or cache.handle.cluster == NULL
-                or not dsm_cluster_running(cache.handle.cluster)):
+        if (cache is None or cache.handle.cluster == NULL
+                or not dsm_cluster_running(cache.handle.cluster)
+                or (bindings is not None and not bindings.are_current())):
             return MISSING
         cache.ready()
-        copy = <Copy>dict_item(<PyObject *>copies, call)
+        copy = None if call is MISSING else <Copy>dict_item(<PyObject *>copies, call)
         if copy is not None:
             if cache.is_current(copy):
                 cache.count_hit(copy.trailer.ticket)
                 return copy.value
             copies.pop(call, None)
-        key = call_key(self.prefix, arguments, named)
+        cdef Parameters parameters = self.parameters
+        if parameters is None or parameters.is_normal(arguments, named):
+            key = call_key(prefix, arguments, named)
+        else:
+            leading, rest = parameters.normalize(arguments, named)
+            key = call_key(prefix, leading, rest)
         if key is None:
             return MISSING
         value = cache.look_up(key, &verdict)
         if verdict > KNOWN_ABSENT:
             return cache.load(key, verdict, self.function, arguments, named, self.ttl, self.fresh)
-        if is_small_and_immutable(value):
+        if call is not MISSING and is_small_and_immutable(value):
             self.keep(cache, copies, call, key)
         return value
 

@@ -1,0 +1,223 @@
+"""A stored result belongs to the code that has computed it, for `memoize` and for `build`."""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import linecache
+import os
+import sys
+import types
+import weakref
+from functools import partial
+from pathlib import Path
+
+import hypothesis
+import pytest
+from hypothesis import strategies as st
+from processes import run
+
+import dsm_native as dsm
+from dsm_native._frozen import bytecode, recent_builds
+from dsm_native._frozen.fingerprint import Fingerprint
+
+HEADER = """
+import dataclasses, datetime, decimal, enum, functools, pathlib, re, typing
+def scaled(factor):
+    return lambda function: functools.wraps(function)(lambda: factor * function())
+"""
+# Each defines the expression `@()`. `#` is a number that an edit changes, and `$` uses other parts.
+PARTS = [
+    "def @(): return # + $",
+    "def @(n=#): return n + $",
+    "def @(*, n=[#]): return n[0] + $",
+    "@_n = #\ndef @(): return @_n + $",
+    "@_n = (1, frozenset({#}))\ndef @(): return sum(n + $ for n in @_n[1])",
+    "@_n = decimal.Decimal(#)\ndef @(): return int(@_n) + $",
+    "@_n = pathlib.Path('#')\ndef @(): return int(@_n.name) + $",
+    "@_n = re.compile('#')\ndef @(): return int(@_n.pattern) + $",
+    "@_n = datetime.timedelta(#)\ndef @(): return @_n.days + $",
+    "@ = functools.partial(lambda n: n + $, #)",
+    "@ = (lambda n: lambda: n + $)(#)",
+    "def @_f(): return # + $\n@ = functools.cache(@_f)",
+    "def @_f(): return 1 + $\n@ = scaled(#)(@_f)",
+    "def @_f(n): return # + $\n@_d = functools.singledispatch(str)\n"
+    "@_d.register(int, @_f)\n@ = lambda: @_d(0)",
+    "class @_c:\n    N = #\n    def get(self): return self.N + $\n@ = @_c().get",
+    "class @_b:\n    n = property(lambda self: # + $)\nclass @_c(@_b): pass\n@ = lambda: @_c().n",
+    "class @_c:\n    def __call__(self): return # + $\n@ = @_c()",
+    "class @_c: n: int = #\ndataclasses.dataclass(@_c)\ndef @(): return @_c().n + $",
+    "class @_c: n: int\n@_n = dataclasses.dataclass(@_c, frozen=True)(#)\n@ = lambda: @_n.n + $",
+    "class @_c(enum.Enum): N = #\ndef @(): return @_c.N.value + $",
+    "class @_c(typing.NamedTuple): n: int = #\ndef @(): return @_c().n + $",
+    "@_m = type(re)('settings')\n@_m.N = #\ndef @(): return @_m.N + $",
+    "@_k = 0\ndef @():\n    global @_k\n    @_k += 1\n    return # + $",
+    "class @_c: count = 0\ndef @():\n    @_c.count += 1\n    return # + $",
+]
+COUNT = 5
+PART = st.tuples(st.sampled_from(PARTS), st.integers(1, 3), st.sets(st.integers(1, COUNT - 1)))
+EDIT = st.tuples(st.integers(0, COUNT - 1), PART | st.integers(1, 3) | st.none())
+serials = itertools.count()
+
+
+def list_used(parts, index):
+    return sorted(other for other in parts[index][2] if other > index)
+
+
+def write_program(parts, comments):
+    lines = [HEADER]
+    for index, (template, number, _) in reversed([*enumerate(parts)]):
+        uses = " + ".join(["0", *(f"7 * p{other}()" for other in list_used(parts, index))])
+        text = template.replace("#", str(number)).replace("$", uses).replace("@", f"p{index}")
+        lines += ["# a comment\n" * comments, text]
+    return "\n".join([*lines, "def main():\n    runs.append(1)\n    return [p0()]"])
+
+
+def describe_reach(parts, index=0):
+    return parts[index][:2], [(it, describe_reach(parts, it)) for it in list_used(parts, index)]
+
+
+def load(source):
+    module = sys.modules["generated"] = types.ModuleType("generated")
+    module.runs = []
+    exec(compile(source, "<generated>", "exec"), vars(module))
+    return module
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    yield
+    for name in "generated", "late", "late.rules", "rates":
+        sys.modules.pop(name, None)
+
+
+def check_edits(cluster, parts, edits):
+    name, known, last, comments = f"program{next(serials)}", [], None, 0
+    for index, edit in [(0, None), *edits]:
+        if edit is None:
+            comments += 1
+        else:
+            parts[index] = edit if type(edit) is tuple else (parts[index][0], edit, parts[index][2])
+        source, reach = write_program(parts, comments), describe_reach(parts)
+        expected, program = load(source).main(), load(source)
+        program.main.__qualname__ = name
+        memoized = dsm.memoize("programs", cluster=cluster)(program.main)
+        assert [memoized(), memoized()] == [expected] * 2
+        assert len(program.runs) == (reach not in known)
+        program.runs.clear()
+        assert [dsm.open_frozen(name, build=program.main) for _ in range(2)] == [expected] * 2
+        assert len(program.runs) == (reach != last)
+        known.append(last := reach)
+
+
+@pytest.mark.parametrize("template", PARTS)
+def test_each_kind_of_definition_counts_only_where_it_is_reached(shared, template):
+    parts = [(PARTS[0], 1, {1}), (template, 1, {2}), (PARTS[0], 1, set()), (template, 1, set())]
+    check_edits(shared, parts, [(1, 2), (2, 2), (3, 2), (0, None)])
+
+
+@hypothesis.settings(
+    max_examples=25, derandomize=True, deadline=None, suppress_health_check=hypothesis.HealthCheck
+)
+@hypothesis.given(st.lists(PART, min_size=COUNT, max_size=COUNT), st.lists(EDIT, min_size=3))
+def test_result_of_an_edited_program_equals_that_of_a_fresh_run(shared, parts, edits):
+    check_edits(shared, parts, edits)
+
+
+def hash_main(source):
+    return Fingerprint(load(source).main).digest
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_same"),
+    [
+        ("def main(): return 1", "def main(): 'A docstring.'; return 1", True),
+        ("def main(): 'a'; return 'a'", "def main(): 'b'; return 'b'", False),
+        ("def main(a, b): return a", "def main(b, a): return b", False),
+        ("def main(): return 1", "def main(): return 1.0", False),
+        ("def main(): return 1", "def main(): return '0x1'", False),
+        ("def main():\n class A: pass", "\n\ndef main():\n class A: pass", True),
+        ("n = 1\ndef main(it): return it.n", "n = 2\ndef main(it): return it.n", True),
+        ("n = [1]\ndef main(): return n", "n = [2]\ndef main(): return n", True),
+        ("from math import sin as main", "from math import cos as main", False),
+        ("import json as m\nmain = lambda: m", "import pickle as m\nmain = lambda: m", False),
+    ],
+)  # fmt: skip
+def test_fingerprint_changes_only_with_the_meaning(old, new, is_same):
+    assert (hash_main(old) == hash_main(new)) == is_same
+
+
+def test_fingerprint_is_the_same_under_every_hash_seed():
+    parts = [(template, 1, {index + 1}) for index, template in enumerate(PARTS)]
+    script = write_program([*parts, ("def @(): return 'a' in {'a', 'b', 'c'}", 1, set())], 0)
+    script += "\nfrom dsm_native._frozen.fingerprint import *\nprint(Fingerprint(main).digest)"
+    assert int(run(script).stdout) == int(run(script).stdout)
+
+
+def test_long_chain_of_calls_needs_no_recursion():
+    chain = "".join(f"def f{n}(): return f{n + 1}()\n" for n in range(3000)) + "main = f0\n"
+    assert hash_main(f"{chain}f3000 = 1") != hash_main(f"{chain}f3000 = 2")
+
+
+def test_rebound_name_or_argument_causes_a_build_in_the_same_process():
+    program = load("N = 1\ndef main(columns): return [N, *columns]")
+    for program.N, columns in (1, ["a"]), (1, ["b"]), (2, ["b"]), (None, ["b"]):
+        assert dsm.open_frozen("t", build=partial(program.main, columns)) == [program.N, *columns]
+
+
+def test_opening_keeps_no_data_of_the_program_alive():
+    program = load("class Model: pass\nmodel = Model()\ndef main(): return [bool(model)]")
+    reference = weakref.ref(program.model)
+    for _ in range(2):
+        dsm.open_frozen("t", build=program.main)
+    del program.model
+    assert reference() is None
+
+
+def test_module_that_the_build_imports_counts_without_being_imported():
+    program = load("def main():\n from late import rules\n runs.append(1)\n return [rules.N]")
+    os.mkdir("late")
+    Path("late/__init__.py").touch()
+    Path("late/rules.py").write_text("from rates import N")
+    for text, expected, builds in ("N = 1", 1, 1), ("# new\nN = 1", 1, 1), ("N = 22", 22, 2):
+        Path("rates.py").write_text(text)
+        for name in "late", "late.rules", "rates":
+            sys.modules.pop(name, None)
+        importlib.invalidate_caches()
+        before = len(program.runs)
+        assert [dsm.open_frozen("t", build=program.main) for _ in range(2)] == [[expected]] * 2
+        assert (len(program.runs), "rates" in sys.modules) == (builds, builds > before)
+
+
+def test_result_of_a_module_that_was_edited_after_its_import_is_not_current():
+    program = load("def main():\n import rates\n return [rates.N]")
+    Path("rates.py").write_text("N = 1")
+    importlib.import_module("rates")
+    Path("rates.py").write_text("N = 22")
+    assert dsm.open_frozen("t", build=program.main) == [1]
+    del sys.modules["rates"]
+    assert dsm.open_frozen("t", build=program.main) == [22]
+
+
+@pytest.mark.parametrize("is_edited_after_import", [False, True])
+def test_other_version_of_python_keeps_the_file_if_the_source_matches(
+    monkeypatch, is_edited_after_import
+):
+    source = "runs = []\ndef main():\n    runs.append(1)\n    return [%d]\n"
+    Path("rates.py").write_text(source % 1)
+    module = importlib.import_module("rates")
+    if is_edited_after_import:
+        Path("rates.py").write_text(source % 22)
+    dsm.open_frozen("t", build=module.main)
+    monkeypatch.setattr(bytecode, "_FLAGS_MASK", 0)  # changes the hash of all compiled code
+    monkeypatch.setattr(bytecode, "_summaries", {})
+    monkeypatch.setattr(recent_builds, "_entries", {})
+    module = importlib.reload(module)
+    assert dsm.open_frozen("t", build=module.main) == [22 if is_edited_after_import else 1]
+    monkeypatch.delattr(linecache, "checkcache")  # the next open parses nothing
+    dsm.open_frozen("t", build=module.main)
+    monkeypatch.undo()
+    assert len(module.runs) == is_edited_after_import
