@@ -165,6 +165,35 @@ def call_key(
     prefix: str, arguments: tuple[Any, ...], named: dict[str, Any] | None = None
 ) -> str | None: ...
 
+class Omitted: ...
+
+OMITTED: Omitted
+
+@final
+class Parameters:
+    def __new__(
+        cls,
+        names: tuple[str, ...],
+        nameless: int,
+        positional: int,
+        defaults: tuple[Any, ...],
+        literals: tuple[str | None, ...],
+    ) -> Parameters: ...
+    def normalize(
+        self, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]: ...
+
+@final
+class Bindings:
+    def __new__(
+        cls,
+        owner: type | dict[str, Any],
+        values: dict[str, Any],
+        others: Bindings | None,
+        functions: tuple[Any, ...] = (),
+    ) -> Bindings: ...
+    def are_current(self) -> bool: ...
+
 @disjoint_base
 class Calls:
     def bind(
@@ -174,5 +203,7 @@ class Calls:
         function: Callable[..., Any],
         ttl: Duration | None,
         fresh: Duration | None,
+        parameters: Parameters | None = None,
+        bindings: Bindings | None = None,
     ) -> None: ...
     def call(self, arguments: tuple[Any, ...], named: dict[str, Any], /) -> Any: ...
