@@ -116,11 +116,6 @@ def add_application(application: Any) -> None:
     published.clear()
 
 
-def has_application() -> bool:
-    """Return whether this process has opened an etcd application."""
-    return bool(_applications)
-
-
 def default_candidates() -> list[str]:
     """Return the names of the candidates for the default cluster.
 

@@ -21,7 +21,7 @@ _BINDINGS = {
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",
     "sqlite.": "connections",
     "tasks.": "call_meter call_queue completion item_pickles lending mailbox object_graph "
-    "part_tables payload sigterm spool stack_report task_lock watch worker_channel "
+    "payload sigterm spool stack_report task_lock watch worker_channel "
     "worker_endpoint",
     "testing.": "detector paxos raft replicas two_phase",
     "values.": "codec entries hold messages pickles record_codec view",

@@ -37,7 +37,6 @@ from dsm_native.etcd.gateway import Gateway
 from dsm_native.etcd.keyspace import application_prefix, revision_of
 from dsm_native.etcd.leases import Leases
 from dsm_native.etcd.lock import EtcdLock
-from dsm_native.etcd.namesakes import note_in_etcd
 from dsm_native.etcd.near import NearRegion
 from dsm_native.etcd.queue import EtcdQueue, open_queue
 from dsm_native.etcd.queue_waits import QueueWatcher
@@ -172,7 +171,6 @@ class Application:
         """
         self._gateway.check_open()
         name, consistency = check_region_name(name), check_level(consistency)
-        note_in_etcd("region", name)
         if allow_pickle is None:
             allow_pickle = self._allow_pickle
         if ttl is not None or max_bytes is not None:
@@ -266,7 +264,6 @@ class Application:
             self._reentrant_locks.add(name)
         elif reentrant is not None:
             self._reentrant_locks.discard(name)
-        note_in_etcd("lock", name)
         return EtcdLock(
             self._locks, name, isinstance(name, Hashable) and name in self._reentrant_locks
         )
@@ -274,7 +271,6 @@ class Application:
     def counter(self, name: str) -> EtcdCounter:
         """Return the `EtcdCounter` with this name, which all machines share. It starts at 0."""
         self._gateway.check_open()
-        note_in_etcd("counter", name)
         return EtcdCounter(self, check_object_name(name))
 
     def queue(
@@ -295,7 +291,6 @@ class Application:
         Raises:
             UsageError: If an argument is invalid, or the existing queue differs in `acknowledge`.
         """
-        note_in_etcd("queue", name)
         return open_queue(self, name, maxsize, acknowledge)
 
     def _share(self, key: object, create: Callable[[], Result]) -> Result:

@@ -19,7 +19,8 @@ from dsm_native.nodes.launch import PACKAGE_PARENT
 ANSWER_S, POLL_S = 0.5, 0.001  # the caller has other tasks to serve
 _NAME = "dsm-stack"
 _OUTER_FILES = [
-    f"{PACKAGE_PARENT}/dsm_native/{name}" for name in ("_worker/runner.py", "tasks/deputies.py")
+    f"{PACKAGE_PARENT}/dsm_native/{name}"
+    for name in ("_worker/runner.py", "tasks/deputies.py", "scale/batches.py", "scale/messages.py")
 ]
 
 

@@ -7,11 +7,12 @@ from concurrent.futures import Future
 from pickle import PicklingError
 from typing import Any, TypeVar
 
+from dsm_native._base.progress import check_progress, open_progress
 from dsm_native._native.parsing import Count, parse_count
 from dsm_native._native.tasks.worker_channel import MapResults, Supply
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import DSMError
-from dsm_native.pools.results import AsyncResult, ResultIterator
+from dsm_native.pools.results import AsyncResult, ResultIterator, count_known
 from dsm_native.shipping.functions import has_state
 from dsm_native.shipping.sharing import is_mutable
 from dsm_native.tasks.maps import (
@@ -31,6 +32,7 @@ CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`
 Call = Callable[..., Any]
 Kwds = Mapping[str, Any] | None
 Callback = Callable[[Any], object] | None
+Progress = Callable[[int], object] | bool | None
 Result = TypeVar("Result", AsyncResult, ResultIterator)
 
 
@@ -123,18 +125,30 @@ class PoolCalls:
 
     # ---- many calls ------------------------------------------------------------------------------
 
-    def map(self, func: Call, iterable: Iterable[Any], chunksize: Count | None = None) -> list[Any]:
+    def map(
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: Count | None = None,
+        *,
+        progress: Progress = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
         """Return ``[func(item) for item in iterable]``, computed by the workers.
 
         Args:
             func: The function.
             iterable: The items.
             chunksize: The number of items per chunk. Defaults to about four chunks per worker.
+            progress: True shows a bar on standard error. A function is called with 1 for each
+                finished item.
+            return_exceptions: Whether an exception, a crash or a timeout takes its item's place in
+                the results.
 
         Raises:
             ValueError: If the pool is closed or `chunksize` is negative.
         """
-        return self._map(func, iterable, chunksize, False)
+        return self._map(func, iterable, chunksize, False, progress, return_exceptions)
 
     def map_async(
         self,
@@ -159,7 +173,13 @@ class PoolCalls:
         return self._map_async(func, iterable, chunksize, False, (callback, error_callback))
 
     def starmap(
-        self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: Count | None = None
+        self,
+        func: Call,
+        iterable: Iterable[Iterable[Any]],
+        chunksize: Count | None = None,
+        *,
+        progress: Progress = None,
+        return_exceptions: bool = False,
     ) -> list[Any]:
         """Return ``[func(*item) for item in iterable]``, computed by the workers.
 
@@ -167,11 +187,15 @@ class PoolCalls:
             func: The function.
             iterable: The arguments of each call.
             chunksize: The number of items per chunk. Defaults to about four chunks per worker.
+            progress: True shows a bar on standard error. A function is called with 1 for each
+                finished item.
+            return_exceptions: Whether an exception, a crash or a timeout takes its item's place in
+                the results.
 
         Raises:
             ValueError: If the pool is closed.
         """
-        return self._map(func, iterable, chunksize, True)
+        return self._map(func, iterable, chunksize, True, progress, return_exceptions)
 
     def starmap_async(
         self,
@@ -195,7 +219,15 @@ class PoolCalls:
         """
         return self._map_async(func, iterable, chunksize, True, (callback, error_callback))
 
-    def imap(self, func: Call, iterable: Iterable[Any], chunksize: Count = 1) -> ResultIterator:
+    def imap(
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: Count = 1,
+        *,
+        progress: Progress = None,
+        return_exceptions: bool = False,
+    ) -> ResultIterator:
         """Return an iterator over ``func(item)`` for each item, in order.
 
         The input is read at most 1,024 chunks or about 32 MiB ahead of the results taken so far.
@@ -204,14 +236,24 @@ class PoolCalls:
             func: The function.
             iterable: The items. It may be infinite.
             chunksize: The number of items per chunk.
+            progress: True shows a bar on standard error. A function is called with 1 for each
+                finished item.
+            return_exceptions: Whether an exception, a crash or a timeout takes its item's place in
+                the results.
 
         Raises:
             ValueError: If the pool is closed or `chunksize` is less than 1.
         """
-        return self._imap(func, iterable, chunksize, True)
+        return self._imap(func, iterable, chunksize, True, progress, return_exceptions)
 
     def imap_unordered(
-        self, func: Call, iterable: Iterable[Any], chunksize: Count = 1
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: Count = 1,
+        *,
+        progress: Progress = None,
+        return_exceptions: bool = False,
     ) -> ResultIterator:
         """Return an iterator like that of `imap`, with results in the order of completion.
 
@@ -219,11 +261,15 @@ class PoolCalls:
             func: The function.
             iterable: The items. It may be infinite.
             chunksize: The number of items per chunk.
+            progress: True shows a bar on standard error. A function is called with 1 for each
+                finished item.
+            return_exceptions: Whether an exception, a crash or a timeout takes its item's place in
+                the results.
 
         Raises:
             ValueError: If the pool is closed or `chunksize` is less than 1.
         """
-        return self._imap(func, iterable, chunksize, False)
+        return self._imap(func, iterable, chunksize, False, progress, return_exceptions)
 
     def _list_chunks(self, iterable: Iterable[Any], chunksize: Count | None) -> tuple[Any, int]:
         """Return the items as a sequence, and the size of a chunk."""
@@ -239,13 +285,23 @@ class PoolCalls:
         return items, min(size, CHUNK_MAX)
 
     def _map(
-        self, func: Call, iterable: Iterable[Any], chunksize: Count | None, star: bool
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: Count | None,
+        star: bool,
+        progress: Progress,
+        returns: bool,
     ) -> list[Any]:
         items, chunk = self._list_chunks(iterable, chunksize)
-        supply = self._supply(func, items, chunk, raises=True, star=star, stop_within=chunk)
+        check_progress(progress)
+        options = {"star": star, "stop_within": 0 if returns else chunk, "prompt": bool(progress)}
+        supply = self._supply(func, items, chunk, not returns, **options)
         supply.receiver.least = AHEAD_MIN * self._processes
         supply.receiver.most = AHEAD_MAX * self._processes
-        return run_map(self._submitter, supply, len(items), on_failure="finish")
+        with open_progress(progress, len(items)) as advance:
+            on_failure = "return" if returns else "finish"
+            return run_map(self._submitter, supply, len(items), advance, on_failure)
 
     def _map_async(
         self,
@@ -262,7 +318,13 @@ class PoolCalls:
         return self._track(AsyncResult(future, *(callbacks if items else (None, None))))
 
     def _imap(
-        self, func: Call, iterable: Iterable[Any], chunksize: Count, ordered: bool
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: Count,
+        ordered: bool,
+        progress: Progress,
+        returns: bool,
     ) -> ResultIterator:
         self._check()
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
@@ -270,7 +332,8 @@ class PoolCalls:
         chunk = min(chunksize, CHUNK_MAX)
         supply = self._supply(func, iterable, chunk, prompt=True, ordered=ordered)
         supply.receiver.least = AHEAD_MIN * self._processes * chunk
-        return self._track(ResultIterator(self._submitter, supply, chunk))
+        reporting = open_progress(progress, count_known(iterable))
+        return self._track(ResultIterator(self._submitter, supply, chunk, reporting, returns))
 
 
 def _is_pickling_error(error: Exception) -> bool:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import operator
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
+from functools import partial
 from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
@@ -18,6 +20,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.tasks.worker_channel import ALL, MISSING, Outcome, Supply
 from dsm_native.exceptions import ClosedError
+from dsm_native.tasks.maps import _result_or_exception
 from dsm_native.tasks.submitter import Submitter
 
 POLL_S = 0.01
@@ -38,6 +41,13 @@ def _over(end: float | None) -> Iterator[None]:
     except TimeoutError:
         if end is None or time.monotonic() < end:
             raise
+
+
+def count_known(items: Iterable[Any]) -> int:
+    """Return the number of items for a progress bar, or 0 if it is unknown."""
+    with contextlib.suppress(OverflowError):  # a huge range
+        return operator.length_hint(items)
+    return 0
 
 
 class AsyncResult:
@@ -118,7 +128,19 @@ class ResultIterator:
     bounded distance ahead of the results that were taken, so the input may be infinite.
     """
 
-    def __init__(self, submitter: Submitter, supply: Supply, chunk: int) -> None:
+    def __init__(
+        self,
+        submitter: Submitter,
+        supply: Supply,
+        chunk: int,
+        progress: contextlib.AbstractContextManager[Callable[[int], None] | None],
+        returns_exceptions: bool,
+    ) -> None:
+        self._progress, self._reported = contextlib.ExitStack(), 0
+        self._advance = self._progress.enter_context(progress)
+        self._read = partial(
+            _result_or_exception if returns_exceptions else Submitter.result_of, submitter
+        )
         self._submitter, self._map, self._chunk = submitter, supply.receiver, chunk
         self._map.unread_max = self._map.least  # until the size of a result is known
         self._ahead = AHEAD * chunk
@@ -191,25 +213,43 @@ class ResultIterator:
         results = self._map
         while (entry := results.pop()) is MISSING:
             self._await_next(end)
+        if self._advance is not None:
+            self._report(self._advance)
         if results.taken >= self._resume_at:
             with self._changed:
                 self._resume_at = ALL
                 self._changed.notify_all()
-        return self._submitter.result_of(entry) if type(entry) is Outcome else entry
+        return self._read(entry) if type(entry) is Outcome else entry
+
+    def _count_unreported(self) -> int:
+        return self._map.created - self._map.missing - self._reported
+
+    def _report(self, advance: Callable[[int], None]) -> None:
+        with self._changed:
+            count = max(0, self._count_unreported())
+            self._reported += count
+        advance(count)
 
     def _await_next(self, end: float | None) -> None:
-        results = self._map
+        results, advance = self._map, self._advance
         with self._changed:
             while results.taken == results.created:
                 if not self._feeding:
                     failure, self._failure = self._failure, None
+                    self._progress.close()
                     raise failure or StopIteration
                 if end is not None and time.monotonic() >= end:
                     raise multiprocessing.TimeoutError
                 self._changed.wait(SLICE_S)
-        wait_until = self._submitter.scheduler.wait_until
-        if not wait_until(lambda: results.has_next() or not results.missing, time_left(end)):
+
+        def is_due() -> bool:
+            has_news = advance is not None and self._count_unreported() > 0
+            return results.has_next() or not results.missing or has_news
+
+        if not self._submitter.scheduler.wait_until(is_due, time_left(end)):
             raise multiprocessing.TimeoutError
+        if advance is not None:
+            self._report(advance)
 
     __next__ = next  # noqa: A003 - the method, without a second call for each item
 

@@ -188,7 +188,11 @@ class Demand:
         self._busy_s += (now - self._seen_at) * self._is_busy
         # The wait for a first worker says nothing about the work.
         self._seen_at, self._is_busy = now, is_busy and bool(capacity.hosts[0].workers)
-        if self._backlog is None or now < self._shown_at + REFRESH_S:
+        if self._backlog is None:
+            return
+        with contextlib.suppress(Exception):  # the batches report a lost connection
+            self._backlog.renew()
+        if now < self._shown_at + REFRESH_S:
             return
         self._slot_s += self._busy_s * capacity.slots
         threads = 0

@@ -7,8 +7,9 @@ error or a killed node affects one chunk. The type of an entry or an outcome giv
     bytes                       a small pickle. That of an entry refers to the map's class table.
     tuple                       any other entry: a value for `decode`, and its number of items.
                                 Or an outcome's class table and small pickle.
-    list                        one outcome of messages.py, which may be a failure. For a node,
-                                the submitter's pickled etcd revisions and an entry.
+    list                        one outcome of messages.py, after the place of the failed item in
+                                its chunk if that is known. For a node, the submitter's pickled etcd
+                                revisions and an entry.
     dict                        the outcomes of the calls of a `TIMED` chunk, under "calls"
 """
 
@@ -16,27 +17,31 @@ from __future__ import annotations
 
 import os
 import pickle
+import weakref
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
+from itertools import count
 from typing import Any, NamedTuple
 
+from dsm_native._base.notes import note_item
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.tasks.call_meter import Metered
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
 from dsm_native._native.values.record_codec import dump_indexed, loads
 from dsm_native.etcd.application import observe_revisions, observed_revisions, opened_applications
-from dsm_native.scale.messages import ATOMS, Stored, decode, decode_outcome, encode_result
+from dsm_native.scale.messages import ATOMS, Retained, Stored, decode, decode_outcome, encode_result
 from dsm_native.scale.meters import Address, mark_chunk, open_record
-from dsm_native.scale.node_state import PoolState, use_state
 from dsm_native.scale.parcels import load_stored
-from dsm_native.shipping.pickling import pickled
+from dsm_native.scale.pool_state import Loaded, PoolState, use_state
+from dsm_native.shipping.namespaces import Afresh
+from dsm_native.shipping.pickling import Extension, pickled
 from dsm_native.tasks.item_types import check_for
 from dsm_native.tasks.outcomes import failure
 
 BATCH_S, BATCH_BYTES = 0.4, 1 << 21  # the aims for the duration, and for arguments and results
-# The contents of an entry: one item, a list of items, a list whose calls each have a timeout, or
-# the arguments and keywords of a single call.
+# The contents of an entry: one item, a list of items, a list whose calls each have a timeout and
+# an outcome, or the arguments and keywords of a single call.
 SINGLE, LISTED, TIMED, CALL = range(4)
 _OWN_MODULES = "dsm_native.scale.", "dsm_native._native.tasks."
 
@@ -49,12 +54,14 @@ class Form(NamedTuple):
         name: That of the function.
         layout: The contents of an entry.
         chunksize: The number of items in each entry but the last.
+        returns_exceptions: Whether the calls of a `TIMED` chunk continue after a failure.
     """
 
     pool: str
     name: str
     layout: int
     chunksize: int
+    returns_exceptions: bool
 
 
 class Task(NamedTuple):
@@ -62,23 +69,29 @@ class Task(NamedTuple):
 
     Attributes:
         form: That of the entries.
-        initializer: The manifest and the pickle of the initializer with its arguments, or None.
-        manifest: That of the function and the entries.
-        function: The pickle of the function.
-        is_fresh: Whether each entry gets its own copy of the function.
+        initializer: The initializer with its arguments, or None.
+        function: The function, or the definitions to which `state` refers.
+        state: The callable of which each entry gets a copy, or None.
         is_star: Whether each item holds the arguments of a call.
-        classes: The pickled class table, or None.
+        classes: The class table, or None.
         ended: The keys of the submitter's latest pools that had ended before this one.
     """
 
     form: Form
-    initializer: tuple[bytes, Stored] | None
-    manifest: bytes
-    function: Stored
-    is_fresh: bool
+    initializer: Retained | None
+    function: Retained
+    state: Stored | None
     is_star: bool
-    classes: bytes | None
+    classes: Retained | None
     ended: tuple[str, ...]
+
+
+# In the submitter, the classes that it has sent by value. A result refers to one by its address.
+sent_classes = weakref.WeakValueDictionary[int, type]()
+
+
+def _find_class(address: int) -> type:
+    return sent_classes[address]
 
 
 # ---- on a node -----------------------------------------------------------------------------------
@@ -90,45 +103,62 @@ def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
     with use_state(form.pool, task.ended) as state:
         try:
             if task.initializer and not state.is_set_up:
-                state.set_up(*task.initializer)
-            state.apply(task.manifest)
+                state.set_up(task.initializer)
             if form.layout == TIMED:
                 revisions, encoded = items
                 observe_revisions(revisions)
-                items = state.unwrap(state.load(decode, encoded))
-            run_entry = _create_runner(task, state, record)
+                items = state.load(decode, encoded)
+            table, code = task.classes and state.get(task.classes), state.get(task.function)
+            for restore in (*(table.restorers if table else ()), *code.restorers):
+                restore()
+            run_entry = _create_runner(task, state, table, code, record)
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            outcome = [_encode_failure(error, state)]
+            outcome = [_encode_failure(error)]
             run.call_each(
                 lambda _: outcome, [None] * form.chunksize if form.layout == TIMED else items
             )
         else:
-            with state.running():
+            with code.namespaces.running():
                 run.call_each(run_entry, items)
-        finally:
-            state.restore(0)
 
 
-def _create_runner(task: Task, state: PoolState, record: memoryview) -> Callable[[Any], Any]:
+def _create_loader(task: Task, code: Loaded) -> Callable[[], Any] | None:
+    """Return the function that unpickles a copy of a callable with state, or else None."""
+    if task.state is not None:
+        return partial(load_stored, task.state, code.value.__getitem__ if code.value else None)
+    if type(code.value) is not Afresh:
+        return None
+
+    def load_whole() -> Any:
+        if (unused := vars(code.value).pop("function", None)) is not None:
+            return unused
+        return code.namespaces.load(load_stored, task.function.stored)[0].function
+
+    return load_whole
+
+
+def _create_runner(
+    task: Task, state: PoolState, table: Loaded | None, code: Loaded, record: memoryview
+) -> Callable[[Any], Any]:
     layout, name = task.form.layout, task.form.name.encode(errors="replace")
 
     def adapt(function: Any) -> Any:
-        function = Metered(record, state.unwrap(function), name)
+        function = Metered(record, function, name)
         if layout == CALL:
             return partial(_call_with_keywords, function)
         function = partial(_call_star, function) if task.is_star else function
-        return partial(_call_each, function, record) if layout == LISTED else function
+        return partial(_call_each, function, record, failed) if layout == LISTED else function
 
-    load_copy = partial(state.load, load_stored, task.function)
-    is_fresh = task.is_fresh and layout != TIMED
+    failed: list[int] = []
+    load_copy: Any = _create_loader(task, code)
     function = None
-    if not is_fresh:
-        function = adapt(load_copy() if task.is_fresh else state.get_function(task.function))
-    classes: Any = task.classes and state.get_classes(task.classes)
-    dump, has_failed, observed = _create_encoder(state, layout), False, b""
-    displaced, kept = state.displaced, len(state.displaced)  # the function's values stay bound
+    if load_copy is None or layout == TIMED:
+        function = adapt(load_copy() if load_copy else code.value)
+    classes: Any = table and table.value
+    refer = _refer_to_classes(state.classes | code.classes | (table.classes if table else {}))
+    dump, has_failed, observed = _create_encoder(refer, layout), False, b""
 
     def run_entry(entry: Any) -> Any:
         nonlocal has_failed, observed
@@ -137,8 +167,6 @@ def _create_runner(task: Task, state: PoolState, record: memoryview) -> Callable
                 if has_failed:
                     return None
             else:
-                if displaced:
-                    state.restore(kept)
                 if type(entry) is list:
                     required, entry = entry
                     if required != observed:
@@ -147,17 +175,26 @@ def _create_runner(task: Task, state: PoolState, record: memoryview) -> Callable
                 if type(entry) is bytes:
                     entry = load_group(classes, entry)
                 elif type(entry) is tuple:
-                    entry = state.unwrap(state.load(decode, entry[0]))
+                    entry = state.load(decode, entry[0])
+                    for restore in code.restorers:  # the function's own globals have priority
+                        restore()
             result = (function or adapt(load_copy()))(entry)
             if opened_applications and (revisions := observed_revisions()):
-                return _encode_general(result, revisions, state, layout)
+                return _encode_general(result, revisions, refer, layout)
             return result if type(result) in ATOMS else dump(result)
         except BaseException as error:  # SystemExit would terminate the engine's worker
-            has_failed = True
+            has_failed = not task.form.returns_exceptions
             note_failure()
-            return [_encode_failure(error, state)]
+            place = [failed.pop()] if failed else []
+            return [*place, _encode_failure(error, refer)]
 
     return run_entry
+
+
+def _refer_to_classes(classes: dict[int, type]) -> Extension:
+    """Return the pickler extension for results, which need not carry these classes back."""
+    reductions = {id(kind): (_find_class, (address,)) for address, kind in classes.items()}
+    return lambda value: reductions.get(id(value))
 
 
 def _call_with_keywords(function: Any, call: Any) -> Any:
@@ -168,13 +205,21 @@ def _call_star(function: Any, arguments: Any) -> Any:
     return function(*arguments)
 
 
-def _call_each(function: Any, record: memoryview, items: list[Any]) -> list[Any]:
+def _call_each(function: Any, record: memoryview, failed: list[int], items: list[Any]) -> list[Any]:
+    """Run a chunk. After an exception, `failed` has the place of its item."""
     mark_chunk(record)
-    return [function(item) for item in items]
+    results = []
+    try:
+        for item in items:
+            results.append(function(item))  # noqa: PERF401 - the length is the place
+    except BaseException:
+        failed.append(len(results))
+        raise
+    return results
 
 
-def _create_encoder(state: PoolState, layout: int) -> Callable[[Any], Any]:
-    pickler = ItemPickler(partial(pickled, extension=state.reduce_result), check_for)
+def _create_encoder(refer: Extension, layout: int) -> Callable[[Any], Any]:
+    pickler = ItemPickler(partial(pickled, extension=refer), check_for)
     no_classes = list[Any]()
 
     def dump(result: Any) -> Any:
@@ -182,28 +227,28 @@ def _create_encoder(state: PoolState, layout: int) -> Callable[[Any], Any]:
             return data
         if data := pickler.dump(result):
             return pickler.definitions, data
-        return _encode_general(result, [], state, layout)
+        return _encode_general(result, [], refer, layout)
 
     return dump
 
 
 def _encode_general(
-    result: Any, revisions: list[tuple[str, int]], state: PoolState, layout: int
+    result: Any, revisions: list[tuple[str, int]], refer: Extension, layout: int
 ) -> list[Any]:
     try:
-        return [encode_result(result, revisions, state.reduce_result)]
+        return [encode_result(result, revisions, refer)]
     except Exception as error:
         if layout == CALL:
             raise
         raise import_module("multiprocessing.pool").MaybeEncodingError(error, result) from None
 
 
-def _encode_failure(error: BaseException, state: PoolState) -> bytes:
+def _encode_failure(error: BaseException, refer: Extension | None = None) -> bytes:
     """Encode an exception with a traceback that names the host, and starts in the program."""
     trace = error.__traceback__
     while trace and trace.tb_frame.f_globals.get("__name__", "").startswith(_OWN_MODULES):
         trace = trace.tb_next
-    data, text = failure(BaseException.with_traceback(error, trace), state.reduce_result)
+    data, text = failure(BaseException.with_traceback(error, trace), refer)
     text = f"In worker {os.getpid()} on host {os.uname().nodename!r}:\n{text}"
     return pickle.dumps((False, (data, text), observed_revisions()))
 
@@ -226,19 +271,38 @@ def count_chunks(run: Run) -> int:
     return run.length if isinstance(run, Failure) else len(run)
 
 
-def decode_runs(outcomes: list[Any]) -> list[Run]:
-    """Decode the outcomes of consecutive chunks."""
+def decode_runs(outcomes: list[Any], form: Form, start: int) -> list[Run]:
+    """Decode the outcomes of consecutive chunks. The first has the number `start`, or -1."""
     kinds = set(map(type, outcomes))
     if kinds <= ATOMS:
         return [outcomes]
     if kinds == {bytes}:
         return [list(map(loads, outcomes))]
+    tables: dict[bytes, list[Any]] = {}
+
+    def decode_item(outcome: Any, position: int) -> Any:
+        try:
+            return _decode(outcome, tables)
+        except BaseException as error:
+            if form.layout == LISTED:
+                has_place = type(outcome) is list and len(outcome) == 2
+                position = position + outcome[0] if has_place else -1
+            if position >= 0:
+                note_item(error, position)
+            if form.layout == TIMED and form.returns_exceptions:
+                return error.with_traceback(None)
+            raise
+
     results: list[Any] = []
     runs: list[Run] = [results]
-    tables: dict[bytes, list[Any]] = {}
-    for outcome in outcomes:
+    for first, outcome in zip(count(start * form.chunksize, form.chunksize), outcomes):
         try:
-            results.append(_decode(outcome, tables))
+            if type(outcome) is dict:
+                results.append(
+                    [decode_item(one, at) for at, one in enumerate(outcome["calls"], first)]
+                )
+            else:
+                results.append(decode_item(outcome, first))
         except BaseException as error:
             runs += Failure(error.with_traceback(None)), (results := [])
     return list(filter(None, runs))
@@ -252,6 +316,4 @@ def _decode(outcome: Any, tables: dict[bytes, list[Any]]) -> Any:
         if classes not in tables:
             tables[classes] = pickle.loads(classes)
         return load_group(tables[classes], data)
-    if kind is dict:
-        return [_decode(one, tables) for one in outcome["calls"]]
-    return decode_outcome(outcome[0]) if kind is list else outcome
+    return decode_outcome(outcome[-1]) if kind is list else outcome

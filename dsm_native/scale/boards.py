@@ -1,6 +1,6 @@
 """A small table in the engine's scheduler, which the submitter and all workers can reach.
 
-It lists the parcels that are still needed, and takes the reports of calls that are still running.
+It lists the parcels and the pools that are still needed.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ SWEEP_S = 1.0  # between two searches of Dask's scheduler for the entries of los
 class Board(Protocol):
     """The operations of the table. They block, so the engine's own threads must not call them."""
 
+    name: str  # equal for the objects that reach the same entries
+
     def put(self, key: str, value: Any) -> None:
         """Store bytes."""
 
-    def get(self, key: str) -> Any:
-        """Return the value, or None."""
+    def select(self, keys: list[str]) -> list[str]:
+        """Return those of the keys that exist."""
 
     def has(self, key: str) -> bool:
         """Return whether the key exists."""
@@ -57,6 +59,8 @@ def install_board(dask_scheduler: Any = None) -> None:
         table = tables.get(owner, {})
         if action == "get_piece":
             return {"value": table.get(key, {}).get(index)}
+        if action == "select":
+            return {"value": [one for one in value if one in table]}
         if action in ("put", "put_piece"):
             if action == "put":
                 table[key] = value
@@ -67,7 +71,7 @@ def install_board(dask_scheduler: Any = None) -> None:
                 sweep(owner)
         elif action == "delete":
             table.pop(key, None)
-        return {"value": table.get(key) if action == "get" else key in table}
+        return {"value": key in table}
 
     dask_scheduler.handlers.setdefault("dsm_board", serve)
 
@@ -78,11 +82,13 @@ class DaskBoard:
     def __init__(self, owner: str, client: Any = None) -> None:
         from distributed import get_worker
 
-        self._owner, self._peer = owner, client or get_worker()
+        self.name, self._peer = owner, client or get_worker()
 
     def _call(self, action: str, key: str, value: Any = None, **request: Any) -> Any:
-        request |= {"owner": self._owner, "action": action, "key": key, "value": value}
-        timeout = 60 if action in ("has", "delete") else None  # the peer's loop may have stopped
+        request |= {"owner": self.name, "action": action, "key": key, "value": value}
+        timeout = (
+            None if action.startswith(("put", "get")) else 60
+        )  # the peer's loop may have stopped
         reply = call_scheduler(
             self._peer, "dsm_board", install_board, callback_timeout=timeout, **request
         )
@@ -105,8 +111,8 @@ class DaskBoard:
         piece = self._call("get_piece", key, index=index)
         return None if piece is None else [piece]
 
-    def get(self, key: str) -> Any:
-        return self._call("get", key)
+    def select(self, keys: list[str]) -> list[str]:
+        return list(self._call("select", "", keys))
 
     def has(self, key: str) -> bool:
         return bool(self._call("has", key))
@@ -118,6 +124,8 @@ class DaskBoard:
 class RayBoard:
     """Entries in the head's key-value store. Ray ends the workers of a killed submitter."""
 
+    name = "ray"
+
     def _call(self, action: str, key: str, *value: bytes, fallback: Any = None) -> Any:
         function = upstream.find_ray_store(action)
         return fallback if function is None else function(key, *value, namespace="dsm_native")
@@ -125,8 +133,8 @@ class RayBoard:
     def put(self, key: str, value: Any) -> None:
         self._call("put", key, value)
 
-    def get(self, key: str) -> Any:
-        return self._call("get", key)
+    def select(self, keys: list[str]) -> list[str]:
+        return list(filter(self.has, keys))
 
     def has(self, key: str) -> bool:
         return bool(self._call("exists", key, fallback=True))

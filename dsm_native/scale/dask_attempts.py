@@ -1,10 +1,11 @@
-"""Follows the attempts of a pool's batch under Dask, which neither counts nor interrupts them.
+"""Follows the attempts of a chunk or batch under Dask, which neither counts nor interrupts them.
 
 - Before it starts, an attempt asks the scheduler how the previous one has ended.
 - Dask removes a retiring worker at once, and starts its tasks elsewhere. That worker therefore
   finishes the chunks that have started, and hands its replies to the scheduler. The next attempt
-  returns such a reply. If none comes, it runs the batch without using a retry. A worker that
+  returns such a reply. If none comes, it runs the batch again unless `retries` is 0. A worker that
   closes in order counts as retiring, because `cluster.scale()` may only close it.
+- The submitter sends the calls that a retiring worker has not started again, as a new chunk.
 - A running attempt polls its worker's own state to learn of a cancellation or a retirement.
 """
 
@@ -16,7 +17,7 @@ import pickle
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -30,11 +31,18 @@ POLL_S = 0.1
 SILENCE_S = 5.0  # after which a retired worker counts as gone
 HANDOVER_S = 30.0  # Dask waits as long for the threads of a closing worker
 _HANDLER = _PLUGIN = "dsm_attempts"
-_WAIT = {"step": "wait"}
+RECORD_S = 60.0  # a task and the request about it take different routes to the scheduler
 
 
 def _serialize(data: bytes) -> Any:
     return import_module("distributed.protocol").to_serialize(data)
+
+
+class Unfinished(Exception):  # noqa: N818 - it is a reply, and no error
+    """The reply of a retiring worker that has not started some calls of a chunk.
+
+    Its argument has the outcomes of the others, by position.
+    """
 
 
 # ---- in the scheduler ----------------------------------------------------------------------------
@@ -44,6 +52,7 @@ def _serialize(data: bytes) -> Any:
 class _Record:
     worker: str
     losses: int = 0
+    created_at: float = field(default_factory=time.monotonic)
     heard_at: float = 0.0  # of the retired worker
     reply: bytes | None = None
 
@@ -53,16 +62,34 @@ class _Records:
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler, self._records = scheduler, dict[str, _Record]()
+        self._withdrawn: dict[str, float] = {}  # with the time of the request
 
-    async def serve(self, worker: str, run: str = "", replies: Any = None) -> dict[str, Any]:
-        return self._begin(worker, run) if run else self._take_over(worker, replies)
+    async def serve(self, worker: str = "", run: str = "", replies: Any = None) -> dict[str, Any]:
+        if not worker:
+            return {"withdrawn": self._withdraw(run)}
+        if not run:
+            return self._take_over(worker, replies)
+        if worker not in self._scheduler.workers:  # the scheduler has resolved any host name
+            with contextlib.suppress(OSError):
+                worker = self._scheduler.coerce_address(worker)
+        return {"address": worker, **self._begin(worker, run)}
+
+    def _withdraw(self, run: str) -> bool:
+        if run in self._records:
+            return False
+        self._expect_sweep()
+        self._withdrawn[run] = time.monotonic()
+        return True
+
+    def _expect_sweep(self) -> None:
+        if not (self._records or self._withdrawn):
+            asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def _begin(self, worker: str, run: str) -> dict[str, Any]:
-        if worker not in self._scheduler.workers:
+        if worker not in self._scheduler.workers or run in self._withdrawn:
             return {"step": "cancel"}
         if (record := self._records.get(run)) is None:
-            if not self._records:
-                asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+            self._expect_sweep()
             self._records[run] = _Record(worker)
             return {"step": "start"}
         if record.reply is not None:
@@ -70,7 +97,7 @@ class _Records:
         if is_planned := bool(record.heard_at) or self._has_retired(record.worker):
             record.heard_at = record.heard_at or time.monotonic()
             if time.monotonic() < record.heard_at + SILENCE_S:
-                return _WAIT
+                return {"step": "wait"}
         self._records[run] = _Record(worker, losses := record.losses + (not is_planned))
         return {"step": "repeat", "losses": losses, "worker": record.worker, "planned": is_planned}
 
@@ -90,9 +117,16 @@ class _Records:
         return bool(states) and states[-1].startswith("closing")
 
     def _sweep(self) -> None:
-        tasks = self._scheduler.tasks
-        self._records = {run: record for run, record in self._records.items() if run in tasks}
-        if self._records:
+        tasks, due = self._scheduler.tasks, time.monotonic() - RECORD_S
+        for run, record in [*self._records.items()]:
+            if run not in tasks:
+                record.reply = None
+                if record.created_at < due:  # until then, a withdrawal may be under way
+                    del self._records[run]
+        self._withdrawn = {
+            run: at for run, at in self._withdrawn.items() if run in tasks or at > due
+        }
+        if self._records or self._withdrawn:
             asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
 
@@ -101,21 +135,32 @@ def install_attempts(dask_scheduler: Any = None) -> None:
     dask_scheduler.handlers.setdefault(_HANDLER, _Records(dask_scheduler).serve)
 
 
+def withdraw_run(client: Any, name: str) -> bool:
+    """In the submitter, prevent the start of a chunk. Return False if it has started."""
+    return bool(call_scheduler(client, _HANDLER, install_attempts, run=name)["withdrawn"])
+
+
 # ---- in a worker ---------------------------------------------------------------------------------
 
 
+_addresses: dict[str, str] = {}  # under which the scheduler lists this process's workers, by id
+
+
 def _find_address(worker: Any) -> str:
-    """Return the address under which the scheduler lists the worker."""
-    return str(worker.contact_address or worker.address)
+    return _addresses.get(worker.id) or str(worker.contact_address or worker.address)
 
 
 class Attempt:
     """One run of a batch. Without a worker of Dask, no event concerns it."""
 
-    def __init__(self, worker: Any = None, name: str = "") -> None:
+    def __init__(
+        self, worker: Any = None, name: str = "", earlier: Unfinished | None = None
+    ) -> None:
         self._worker, self._name = worker, name
+        self.earlier: dict[int, Any] = earlier.args[0] if earlier else {}
         self.address: str | None = worker and _find_address(worker)
-        self.is_wanted, self.reply = True, None
+        self.is_wanted = True
+        self.reply: Any = None
 
     def is_leaving(self) -> bool:
         """Return whether the worker is about to exit."""
@@ -186,29 +231,47 @@ def _list_attempts(worker: Any) -> dict[str, Attempt]:
     return attempts
 
 
-def run_attempt(name: str, retries: int, run: Callable[..., Any], *arguments: Any) -> Any:
-    """Return the reply of a batch, and run it at most as often as `retries` allows."""
+def _ask_scheduler(worker: Any, attempt: Attempt, name: str) -> dict[str, Any]:
+    while True:
+        request = {"worker": _find_address(worker), "run": name}
+        answer: dict[str, Any] = call_scheduler(worker, _HANDLER, install_attempts, **request)
+        attempt.address = _addresses[worker.id] = answer["address"]
+        if answer["step"] != "wait":
+            return answer
+        attempt.check()
+        time.sleep(POLL_S)
+
+
+def run_attempt(
+    name: str, earlier: Unfinished | None, retries: int, run: Callable[..., Any], *arguments: Any
+) -> Any:
+    """Return the reply of a chunk, and run it at most as often as `retries` allows."""
     from distributed import get_worker
 
-    attempt = Attempt(worker := get_worker(), name)
-    attempts = _list_attempts(worker)
+    attempt = Attempt(worker := get_worker(), name, earlier)
+    attempts, event = _list_attempts(worker), ""
     try:
         attempts[name] = _current.attempt = attempt
-        request = {"worker": attempt.address, "run": name}
-        while (answer := call_scheduler(worker, _HANDLER, install_attempts, **request)) == _WAIT:
-            attempt.check()
-            time.sleep(POLL_S)
+        answer = _ask_scheduler(worker, attempt, name)
         if answer["step"] == "cancel":
             raise CancelledError
-        if answer["step"] == "repeat" and (not retries or answer["losses"] > retries):
+        if answer["step"] == "repeat":
             event = "exited during its retirement" if answer["planned"] else "was lost"
-            raise WorkerLostError(
-                f"cannot complete the call: the host of worker {answer['worker']} {event} on the "
-                f"last attempt (retries={retries}); check the hosts' logs, or raise retries"
-            )
-        is_done = answer["step"] == "return"
-        attempt.reply = pickle.loads(answer["reply"]) if is_done else run(*arguments)
-        return attempt.reply
+            event = f"the host of worker {answer['worker']} {event}"
+            if not retries or answer["losses"] > retries:
+                raise WorkerLostError(
+                    f"cannot complete the call: {event} on the last attempt (retries={retries}); "
+                    "check the hosts' logs, or raise retries"
+                )
+        try:
+            reply = pickle.loads(answer["reply"]) if answer["step"] == "return" else run(*arguments)
+        except Unfinished as unfinished:
+            reply = unfinished.with_traceback(None)
+        else:
+            if event:
+                reply.notices.append(f"{event}, so its calls have run again (retries={retries})")
+        attempt.reply = reply
+        return reply
     except BaseException:
         attempts.pop(name, None)
         raise

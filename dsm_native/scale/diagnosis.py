@@ -6,7 +6,6 @@ import threading
 from collections.abc import Iterable
 from typing import Any
 
-from dsm_native._base.stacks import format_stack
 from dsm_native.mp.report import ChunkReport, PoolReport, WorkerReport
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.host_batches import BatchReply
@@ -86,7 +85,6 @@ def collect_stacks(engine: Engine, pool: bytes) -> str:
             texts.append(f"host {name} did not answer: {answer!r}")
         else:
             processes |= answer
-    for (host, pid), (activity, dump) in sorted(processes.items()):
-        stack = format_stack(dump, all_threads=True)
-        texts.append(f"worker {pid} on {host}: {activity}\n{stack}".rstrip())
+    for (host, pid), (activity, stack) in sorted(processes.items()):
+        texts.append(f"worker {pid} on {host}: {activity}{stack}")
     return "\n".join(texts) or "no worker is running"

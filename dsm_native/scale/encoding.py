@@ -67,7 +67,7 @@ class Needs:
 
     def publish(self, value: Any) -> Parcel:
         """Publish a value whose arrays are all read-only in the calls."""
-        parts = split_value(partial(pickled, observer=self._observe), value)
+        parts = split_value(partial(pickled, observer=self._observe, is_remote=True), value)
         return Parcel(self._engine, parts, self)
 
     def encode_code(self, code: Any, *, has_own_copy: bool = False, is_reused: bool = True) -> Code:

@@ -16,21 +16,19 @@ from concurrent import futures
 from functools import cache, cached_property, lru_cache, partial
 from typing import Any, Protocol
 
-from dsm_native.exceptions import UsageError, WorkerLostError
+from dsm_native._base.log import warn
+from dsm_native.exceptions import UsageError
 from dsm_native.scale.boards import (
     Board,
     DaskBoard,
     OpenBoard,
     RayBoard,
-    call_scheduler,
     install_board,
 )
-from dsm_native.scale.dask_attempts import install_attempts, run_attempt
+from dsm_native.scale.dask_attempts import Unfinished, install_attempts, run_attempt, withdraw_run
 from dsm_native.scale.dask_backlog import Backlog
 from dsm_native.scale.sources import DaskSource, Pieces, RaySource
 
-COUNTS_MAX = 100_000  # above this, Dask's scheduler drops the counts of finished calls
-WITHDRAWN = 1 << 40  # the start count of a call that must not start
 RAY_DIRECT_BYTES_MAX = 1 << 26  # a second copy of this size costs less than one more Ray worker
 # Dask logs the last 1,000 messages of each connection with their tasks, but not those of a parcel.
 DASK_INLINE_BYTES_MAX = 1 << 14
@@ -81,50 +79,20 @@ class Engine(Protocol):
         """Return whether the error means that the worker was lost."""
 
 
-def _install_start_counter(dask_scheduler: Any = None) -> None:
-    """Add a handler to Dask's scheduler that counts how often each call has started."""
-    starts: dict[str, int] = {}
-
-    async def count_start(run: str, withdraw: bool = False) -> int:
-        count = starts[run] = starts.get(run, WITHDRAWN) if withdraw else starts.get(run, 0) + 1
-        if len(starts) > COUNTS_MAX:
-            oldest = next(iter(starts))
-            oldest_count = starts.pop(oldest)
-            if oldest in dask_scheduler.tasks:  # the call has not finished
-                starts[oldest] = oldest_count
-        return count
-
-    dask_scheduler.handlers.setdefault("dsm_begin", count_start)
-
-
-def _count_start(peer: Any, **request: Any) -> int:
-    return int(call_scheduler(peer, "dsm_begin", _install_start_counter, **request))
-
-
-def _run_counted(name: str, retries: int, run: Run, *arguments: Any) -> Any:
-    """Enforce `retries`. Dask restarts the calls of a lost worker by its own setting."""
-    from distributed import get_worker
-
-    starts = _count_start(get_worker(), run=name)
-    if starts > WITHDRAWN:
-        raise futures.CancelledError
-    if starts > 1 + retries:
-        raise WorkerLostError(
-            f"cannot complete the call: its host was lost in each of {starts - 1} attempts; "
-            f"check the hosts' logs, or raise retries"
-        )
-    return run(*arguments)
-
-
-async def _relay(call: Any, future: futures.Future[Any], unfinished: list[Any]) -> None:
+async def _relay(
+    future: futures.Future[Any], unfinished: list[Any], submit: Callable[[Unfinished], Any]
+) -> None:
     """In the client's event loop, give `future` the outcome of Dask's future, and release that.
 
     Until then, Dask runs a finished task again if it loses the worker's result. Dask's own executor
     is not used, because it mistakes or drops an outcome if a connection is lost during the fetch.
     """
     outcome: Any
+    (call,) = unfinished
     try:
-        outcome = await call
+        while isinstance(outcome := await call, Unfinished) and not future.cancelled():
+            call.release()
+            call = unfinished[0] = submit(outcome)
     except BaseException as error:
         outcome = error
     unfinished.clear()
@@ -158,22 +126,30 @@ class DaskEngine:
 
     @cached_property
     def _counting_client(self) -> Any:
-        self.client.run_on_scheduler(_install_start_counter)
-        return self.client
-
-    @cached_property
-    def _batch_client(self) -> Any:
         self.client.run_on_scheduler(install_attempts)
         return self.client
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
-        workers = [] if host is None else [host]
-        return self._submit(self._counting_client, workers, _run_counted, retries, run, *arguments)
+        return self.submit_batch([] if host is None else [host], retries, run, *arguments)
 
     def submit_batch(
         self, workers: Sequence[str], retries: int, run: Run, *arguments: Any
     ) -> futures.Future[Any]:
-        return self._submit(self._batch_client, [*workers], run_attempt, retries, run, *arguments)
+        client, future = self._counting_client, futures.Future[Any]()
+        placement = {"workers": [*workers], "allow_other_workers": True} if workers else {}
+
+        def submit(earlier: Unfinished | None) -> Any:
+            name = f"dsm-{uuid.uuid4().hex}"
+            self._names[future] = name
+            if earlier and earlier.args[0]:  # some calls have run, so none can be withdrawn
+                del self._names[future]
+            call = run_attempt, name, earlier, retries, run, *arguments
+            return client.submit(*call, key=name, pure=False, **placement)
+
+        unfinished = [submit(None)]
+        future.add_done_callback(partial(_cancel_unfinished, unfinished))
+        client.loop.add_callback(_relay, future, unfinished, submit)
+        return future
 
     def count_slots(self) -> dict[str, int]:
         return dict(self.client.nthreads())
@@ -181,21 +157,10 @@ class DaskEngine:
     def create_backlog(self) -> Backlog:
         return Backlog(self.client)
 
-    def _submit(
-        self, client: Any, workers: list[str], guard: Run, *arguments: Any
-    ) -> futures.Future[Any]:
-        placement = {"workers": workers, "allow_other_workers": True} if workers else {}
-        name, future = f"dsm-{uuid.uuid4().hex}", futures.Future[Any]()
-        call = client.submit(guard, name, *arguments, key=name, pure=False, **placement)
-        self._names[future], unfinished = name, [call]
-        future.add_done_callback(partial(_cancel_unfinished, unfinished))
-        self.client.loop.add_callback(_relay, call, future, unfinished)
-        return future
-
     def withdraw(self, call: futures.Future[Any]) -> bool:
         if call.done() or call not in self._names:
             return False
-        return _count_start(self.client, run=self._names[call], withdraw=True) >= WITHDRAWN
+        return withdraw_run(self.client, self._names[call])
 
     def publish(self, key: str, pieces: Pieces) -> Any:
         # Scattered data would be lost with its hosts, and be sent to each worker of a host.
@@ -275,15 +240,16 @@ class RayEngine:
             error = attempt.exception()
             if error is not None and retries and self.is_loss(error) and not future.cancelled():
                 # This runs in Ray's I/O thread, which must not call Ray.
-                threading.Thread(target=restart, name="dsm ray retry", daemon=True).start()
+                threading.Thread(None, restart, "dsm ray retry", [error], daemon=True).start()
             else:
                 _resolve(future, error or attempt.result())
 
-        def restart() -> None:
+        def restart(error: BaseException) -> None:
+            warn("a worker of Ray was lost, so its calls run again (%s)", type(error).__name__)
             try:
                 self._start(future, submit, retries - 1)
-            except Exception as error:
-                _resolve(future, error)
+            except Exception as failure:
+                _resolve(future, failure)
 
         call = submit()
         future.add_done_callback(lambda done: done.cancelled() and self.client.cancel(call))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import threading
-import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
@@ -23,9 +22,7 @@ from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
-from dsm_native.attached import has_application
 from dsm_native.etcd.application import observed_revisions
-from dsm_native.etcd.namesakes import note_on_hosts
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.encoding import (
     CALLS_MAX,
@@ -40,10 +37,10 @@ from dsm_native.scale.encoding import (
 from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.frozen_parcels import release_frozen
 from dsm_native.scale.host import run
-from dsm_native.scale.local_handles import Inbox, warn_of_foreign
 from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
 from dsm_native.scale.script_classes import add_script_classes
 from dsm_native.shipping.functions import has_state
+from dsm_native.shipping.global_generators import note_initializer
 from dsm_native.shipping.pickling import pickle_for_host
 from dsm_native.tasks.broadcasts import Broadcasts
 from dsm_native.tasks.chunk_input import are_stored, preserve_items
@@ -51,11 +48,6 @@ from dsm_native.tasks.maps import rows_of
 from dsm_native.tasks.settings import check_settings
 
 Result = TypeVar("Result")
-
-
-def _warn_of_local_objects(reply: Reply) -> None:
-    warn_of_foreign(reply.foreign)
-    note_on_hosts(reply.objects)
 
 
 class HostsExecutor(futures.Executor):
@@ -87,7 +79,7 @@ class HostsExecutor(futures.Executor):
         client: Any,
         *,
         cluster: str = "hosts",
-        retries: Count = 1,
+        retries: Count = 0,
         task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
@@ -117,9 +109,9 @@ class HostsExecutor(futures.Executor):
         self._settings = pickle_for_host((cluster, options, retries, task_timeout))
         self._needs, self._initializer = Needs(self._engine), None
         if initializer is not None:  # each executor runs it, as its effects may have been undone
+            note_initializer(initializer)
             self._initializer = self._needs.encode_code((initializer, initargs), has_own_copy=True)
         self._broadcasts, self._last_function = Broadcasts(), LastFunction()
-        self._inbox: Callable[[], Inbox | None] = lambda: None  # a weak reference
         # The futures of chunks and of single calls, with the objects that they keep alive.
         self._running: dict[futures.Future[Any], object] = {}
         self._lock = threading.Condition()
@@ -181,28 +173,26 @@ class HostsExecutor(futures.Executor):
     def _start_chunk(
         self, host: Any, function: Code, common: Needs, calls: Calls
     ) -> futures.Future[Reply]:
-        needs, chunk, inbox = Needs(self._engine, common, calls.needs), Chunk(), None
+        needs, chunk = Needs(self._engine, common, calls.needs), Chunk()
         chunk.settings, chunk.initializer = self._settings, self._initializer
         chunk.function, chunk.calls, chunk.whole_length = function, calls.calls, calls.whole_length
         chunk.parcels, chunk.handles, chunk.form = list(needs.parcels), needs.handles, calls.form
         chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
-        chunk.executor, chunk.lists_objects = self._id, has_application()
-        if needs.handles:
-            inbox = self._inbox() or Inbox(self._engine.board)
-            self._inbox, chunk.inbox = weakref.ref(inbox), inbox.key
+        chunk.executor = self._id
         chunk.first = calls.first
         sources = [parcel.source for parcel in needs.parcels.values()]
         submit = self._engine.submit if calls.form is None else self._engine.submit_batch
         future = submit(host, self._retries, run, chunk, *sources)
         with self._lock:
-            self._running[future] = needs, inbox
+            self._running[future] = needs
         future.add_done_callback(self._on_chunk_done)
         return future
 
     def _on_chunk_done(self, chunk: futures.Future[Reply]) -> None:
         try:  # the program may never read the results
             if not chunk.cancelled() and chunk.exception() is None:
-                _warn_of_local_objects(chunk.result())
+                for notice in chunk.result().notices:
+                    warn("%s", notice)
         finally:
             self._on_done(chunk)
 
@@ -217,9 +207,7 @@ class HostsExecutor(futures.Executor):
 
     def _await_reply(self, chunk: futures.Future[Reply], deadline: float | None) -> Reply:
         try:
-            reply = chunk.result(time_left(deadline))
-            _warn_of_local_objects(reply)  # the future's callbacks may run later
-            return reply
+            return chunk.result(time_left(deadline))
         except Exception as error:
             if self._engine.is_loss(error):
                 raise WorkerLostError(
@@ -300,13 +288,6 @@ class HostsExecutor(futures.Executor):
                 parts = divide_chunks(parts, size)
             else:
                 parts = encode_chunks(engine, items, star, size)
-        elif 1 < chunksize < call_count and buffersize is None and has_state(fn):
-            warn(
-                "each chunk of this map gets its own copy of the callable's state, whereas on one "
-                "host the chunks of a worker share one; keep such state in an initializer's "
-                "global, or pass constant data through broadcast()",
-                once="state of chunks",
-            )
         chunks = (self._start_chunk(None, function, needs, part) for part in parts)
         pending = deque(itertools.islice(chunks, buffersize))
         deadline = deadline_of(timeout)

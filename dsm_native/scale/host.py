@@ -2,7 +2,7 @@
 
 Each worker opens the host's cluster once, and all workers of a host share it. A node retains an
 unpickled initializer or function, with the parcels in it, while the worker refers to its entry.
-The state of a pool has a lease instead (node_state.py).
+The state of a pool has a lease instead (pool_state.py).
 """
 
 from __future__ import annotations
@@ -10,29 +10,30 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
-from collections.abc import Callable, Hashable
-from functools import lru_cache, partial
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
 from typing import Any
+from zlib import crc32
 
 from dsm_native._base.cgroups import processors
 from dsm_native._base.jobs import find_job
 from dsm_native._base.per_process import declare_lock
-from dsm_native._base.retention import get_retained, retain
+from dsm_native._base.retention import retain
 from dsm_native._base.stale_segments import FOLDER, detached
-from dsm_native._base.validation import NODES_MAX, OWN_REGIONS
-from dsm_native._native.cluster.census import list_records
+from dsm_native._base.validation import NODES_MAX
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
-from dsm_native.etcd.namesakes import NAMES_MAX
 from dsm_native.exceptions import DSMError, UsageError
+from dsm_native.nodes.worker_defaults import enter_host
 from dsm_native.scale.batches import run_entries
 from dsm_native.scale.boards import Board
 from dsm_native.scale.code_changes import follow_code_changes
-from dsm_native.scale.host_batches import run_batch
-from dsm_native.scale.local_handles import post_foreign, select_foreign
+from dsm_native.scale.dask_attempts import POLL_S, Unfinished, get_attempt
+from dsm_native.scale.host_batches import UNSTARTED, run_batch
+from dsm_native.scale.local_handles import refuse_foreign
 from dsm_native.scale.messages import (
     ATOMS,
     PARCEL_BYTES_MIN,
@@ -46,8 +47,8 @@ from dsm_native.scale.messages import (
     run_call,
 )
 from dsm_native.scale.meters import Address, Meter, get_meter
-from dsm_native.scale.node_state import hold_lease
-from dsm_native.scale.parcels import HostCopy, hold_parcel, load_private
+from dsm_native.scale.parcels import HostCopy, hold_parcel, is_held, load_private
+from dsm_native.scale.pool_state import hold_lease
 from dsm_native.scale.sources import Source
 from dsm_native.shipping.namespaces import Afresh
 from dsm_native.shipping.pickling import Pickled
@@ -55,7 +56,7 @@ from dsm_native.tasks.executor import submitter_of
 from dsm_native.tasks.maps import Chunked, each_of, submit_all, submit_group
 from dsm_native.tasks.submitter import Submitter
 
-HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, as for several jobs on one machine
+HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name
 LINGER_S = 60  # an engine may stop all its workers between two chunks
 INITIALIZED_MAX = 4  # executors per worker whose initializers' globals the nodes retain
 FUNCTIONS_MAX = 64  # per executor
@@ -82,9 +83,18 @@ def _wrap_function(code: Code, is_whole: bool, meter: Address | None) -> Any:
     return Afresh(task) if code.is_fresh else task
 
 
+def _name_cluster(name: str) -> str:
+    """Each batch job on a host has its own cluster, because nodes have the CPUs of one job."""
+    if job := find_job():
+        suffix = job if job.isascii() and job.isalnum() else f"{crc32(os.fsencode(job)):08x}"
+        name = f"{name[:46]}.{suffix[-16:]}"
+    return os.environ.get(HOST_VARIABLE, name)
+
+
 def open_host_cluster(name: str, options: dict[str, Any]) -> Cluster:
     """Open this host's cluster. One that this call creates lingers by default."""
-    name = os.environ.get(HOST_VARIABLE, name)
+    enter_host()
+    name = _name_cluster(name)
     defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}
     try:
         cluster: Cluster = open_cluster(name, **defaults | options)
@@ -103,7 +113,7 @@ def open_host_cluster(name: str, options: dict[str, Any]) -> Cluster:
 
 def identify_host(name: str) -> tuple[str, int, str]:
     """Return a value that is equal for the workers that reach one cluster by this name."""
-    return os.uname().nodename, os.stat(FOLDER).st_dev, os.environ.get(HOST_VARIABLE, name)
+    return os.uname().nodename, os.stat(FOLDER).st_dev, _name_cluster(name)
 
 
 def describe_host(settings: bytes) -> tuple[Hashable, int]:
@@ -129,6 +139,7 @@ class _Runner:
             initargs=() if initializer is None else (_defer_loading(initializer),),
         )
         self.submitter: Submitter = submitter_of(executor)
+        self.submitter.names_items = False  # their positions in a chunk would mislead
         self.submitter.at_exit = False  # or the scheduler would retain it after its last map
         self.functions: dict[tuple[bool, Code, Address | None], Function] = {}
 
@@ -168,7 +179,7 @@ def _get_runner(settings: bytes, initializer: Code | None) -> _Runner:
 
 def _check_users(parcel: str) -> bool:
     """Return whether the parcel is held. If not, have the nodes drop the code that contains it."""
-    if get_retained((HostCopy, parcel)):
+    if is_held(parcel):
         return True
     with _opening.get():
         schedulers = {runner.submitter.scheduler for runner in _runners.values()}
@@ -188,70 +199,56 @@ def run(chunk: Chunk, *sources: Source) -> Reply:
         follow_code_changes(chunk.executor)
         meter = get_meter(chunk.executor) if chunk.form else None
     runner, board = _get_runner(chunk.settings, chunk.initializer), chunk.open_board()
-    if foreign := select_foreign(chunk.handles):
-        post_foreign(board, chunk.inbox, foreign)
+    refuse_foreign(chunk.handles)
     hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)
     copies = list(map(hold, chunk.parcels, sources))
     try:
-        reply = (
-            _run_calls(runner, chunk) if meter is None else _run_batch(runner, chunk, board, meter)
-        )
+        if meter is None:
+            return _run_calls(runner, chunk)
+        return _run_batch(runner, chunk, board, meter)
     finally:
         copies.clear()
         for parcel in chunk.parcels:
             retain((_check_users, parcel), None, partial(_check_users, parcel))
-    reply.foreign = foreign
-    if chunk.lists_objects:
-        with contextlib.suppress(DSMError):  # the outcomes matter more
-            reply.objects = _list_objects(runner.cluster)
-    return reply
-
-
-def _list_objects(cluster: Cluster) -> list[tuple[str, str]]:
-    """Return the kinds and names of the cluster's objects, for a comparison with those in etcd."""
-    handle = cluster._handle
-    regions = [
-        name for name in handle.region_numbers() if name != "default" or len(cluster.default)
-    ]
-    objects = [("region", name) for name in regions if not name.startswith(OWN_REGIONS)]
-    objects += [(kind, name) for _, kind, name, _ in list_records(handle)]
-    return objects[:NAMES_MAX]
 
 
 def _run_batch(runner: _Runner, chunk: Chunk, board: Board, meter: Meter) -> Reply:
     hold_lease(runner.cluster, board, chunk.form.pool)
     function = runner.prepare(chunk.function, False, meter.address)
     reply = run_batch(runner.submitter, function, chunk, meter)
-    reply.host, reply.other_job = runner.host, None
-    if own := find_job():
-        jobs = (
-            _find_job_of(one.record.pid, one.record.start_ticks) for one in reply.readings.values()
-        )
-        reply.other_job = next(((own, job) for job in jobs if job and job != own), None)
+    reply.host = runner.host
     return reply
-
-
-@lru_cache(4 * NODES_MAX)
-def _find_job_of(pid: int, _start_ticks: int) -> str:
-    import psutil  # each node imports this module
-
-    with contextlib.suppress(psutil.Error):
-        return find_job(psutil.Process(pid).environ())
-    return ""
 
 
 def _run_calls(runner: _Runner, chunk: Chunk) -> Reply:
-    outcomes = each_of(runner.submitter, _start_calls(runner, chunk))
-    reply = Reply(outcomes, [])
+    """Run the calls of an executor that no retiring worker has run."""
+    attempt, submitter, calls = get_attempt(), runner.submitter, chunk.calls
+    if attempt.earlier:
+        calls = [call for at, call in enumerate(calls) if at not in attempt.earlier]
+    results = _start_calls(runner, chunk, calls)
+    while not submitter.scheduler.wait_until(lambda: not results.missing, POLL_S):
+        if attempt.is_leaving() and not chunk.whole_length:
+            results.stop(UNSTARTED)
+    outcomes = each_of(submitter, results)
     if not ATOMS.issuperset(map(type, outcomes)):  # a killed node's call has an exception
-        reply.outcomes = [
-            encode_failure(o) if isinstance(o, BaseException) else o for o in outcomes
+        outcomes = [
+            encode_failure(one) if isinstance(one, BaseException) and one is not UNSTARTED else one
+            for one in outcomes
         ]
-    return reply
+    if attempt.earlier or attempt.is_leaving():
+        new = iter(outcomes)
+        count = len(outcomes) + len(attempt.earlier)
+        outcomes = [
+            attempt.earlier[at] if at in attempt.earlier else next(new) for at in range(count)
+        ]
+        finished = {at: one for at, one in enumerate(outcomes) if one is not UNSTARTED}
+        if len(finished) < count:
+            raise Unfinished(finished)
+    return Reply(outcomes)
 
 
-def _start_calls(runner: _Runner, chunk: Chunk) -> MapResults:
-    submitter, calls = runner.submitter, chunk.calls
+def _start_calls(runner: _Runner, chunk: Chunk, calls: Sequence[Any]) -> MapResults:
+    submitter = runner.submitter
     function = runner.prepare(chunk.function, bool(chunk.whole_length))
     if chunk.whole_length:
         results = MapResults(submitter, 1, wrapped=True, whole=True)

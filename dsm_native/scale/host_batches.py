@@ -15,13 +15,12 @@ from concurrent.futures import CancelledError
 from itertools import chain, groupby
 from typing import Any
 
-from dsm_native._base.stacks import describe_final_stack
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.mp.stacks import describe_call
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALL, LISTED, TIMED
-from dsm_native.scale.dask_attempts import POLL_S, get_attempt
+from dsm_native.scale.dask_attempts import POLL_S, Unfinished, get_attempt
 from dsm_native.scale.messages import NUMBERS, Chunk, Reply, encode_failure
 from dsm_native.scale.meters import Meter
 from dsm_native.shipping.packing import unpack
@@ -29,7 +28,7 @@ from dsm_native.tasks.maps import each_of, submit_all, submit_group
 from dsm_native.tasks.submitter import Submitter
 
 OVERRUN_S, OVERRUN_BYTES = 2 * BATCH_S, 4 * BATCH_BYTES
-_UNSTARTED = CancelledError()  # the outcome of an entry that returns to the submitter
+UNSTARTED = CancelledError()  # the outcome of an entry that returns to the submitter
 
 
 class BatchReply(Reply):
@@ -45,13 +44,11 @@ class BatchReply(Reply):
         readings: Those of the pool's `Meter`.
         worker: The address of Dask's worker.
         host: Equal for the workers that share a cluster.
-        other_job: The batch jobs of the worker and of its nodes, if they differ.
     """
 
     readings: dict[Any, Any]
     worker: str | None
     host: Hashable
-    other_job: tuple[str, str] | None
 
     def __init__(self, outcomes: list[Any], seconds: float, entry_ns: int, width: int) -> None:
         self.spans, self.seconds, self.width = [(len(outcomes), True)], seconds, width
@@ -59,11 +56,11 @@ class BatchReply(Reply):
         if (kinds := set(map(type, outcomes))) <= {bytes, str}:
             self.size = sum(map(len, outcomes))
         elif not kinds <= NUMBERS:
-            ranges = groupby(outcome is not _UNSTARTED for outcome in outcomes)
+            ranges = groupby(outcome is not UNSTARTED for outcome in outcomes)
             self.spans = [(len(list(flags)), has_run) for has_run, flags in ranges]
             tables: dict[bytes, bytes] = {}
-            outcomes = [self._prepare(one, tables) for one in outcomes if one is not _UNSTARTED]
-        super().__init__(outcomes, [])
+            outcomes = [self._prepare(one, tables) for one in outcomes if one is not UNSTARTED]
+        super().__init__(outcomes)
 
     def _prepare(self, outcome: Any, tables: dict[bytes, bytes]) -> Any:
         """Count an outcome's bytes, and return it as it is sent."""
@@ -100,6 +97,8 @@ def run_batch(submitter: Submitter, function: Function, chunk: Chunk, meter: Met
         for results in batch.maps:
             submitter.scheduler.abandon(results)
         raise
+    if chunk.form.layout == CALL and outcomes[0] is UNSTARTED:
+        raise Unfinished({})
     reply = BatchReply(outcomes, time.monotonic() - batch.started, batch.entry_ns, submitter.width)
     reply.readings, reply.worker = meter.read(), batch.attempt.address
     return reply
@@ -119,8 +118,6 @@ class _Batch:
     def _wait_until(self, is_done: Callable[[], bool]) -> None:
         while not self._submitter.scheduler.wait_until(is_done, POLL_S):
             self.attempt.check()
-            if timeout := self._submitter.timeout:
-                self._meter.sample_late_calls(max(timeout - 3 * POLL_S, timeout / 2))
 
     def _is_overdue(self) -> bool:
         return time.monotonic() > self.started + OVERRUN_S
@@ -132,17 +129,16 @@ class _Batch:
             items = [[revisions, entry] for entry in entries]
         self.maps = [results := MapResults(submitter, submitter.width, wrapped=True)]
         results.finishes_retries = True  # a returned entry would get all its retries again
-        is_map = self._chunk.form.layout != CALL  # nothing sends a single call again
 
         def is_over() -> bool:
             finished = results.created - results.missing
             is_large = finished * results.result_bytes > OVERRUN_BYTES
-            is_late = (is_map and self.attempt.is_leaving()) or (finished and self._is_overdue())
+            is_late = self.attempt.is_leaving() or (finished and self._is_overdue())
             return bool(not results.missing or is_large or is_late)
 
         submit_all(submitter, Supply(self._function, results, items, submitter.payloads))
         self._wait_until(is_over)
-        results.stop(_UNSTARTED)
+        results.stop(UNSTARTED)
         self._wait_until(lambda: not results.missing)
         outcomes, self.entry_ns = each_of(submitter, results), results.each_ns
         if results.failure is not None:
@@ -158,7 +154,8 @@ class _Batch:
             self.attempt.check()
             self.maps, started = [], time.monotonic()
             for encoded, count in wave:
-                results = MapResults(submitter, 1, wrapped=True, whole=True, stop_within=count)
+                reach = 0 if self._chunk.form.returns_exceptions else count  # of a failure
+                results = MapResults(submitter, 1, wrapped=True, whole=True, stop_within=reach)
                 group = self._chunk.revisions, encoded
                 self.maps.append(submit_group(submitter, self._function, results, group, count))
             self._wait_until(lambda: not any(results.missing for results in self.maps))
@@ -174,12 +171,13 @@ class _Batch:
                 size += results.created * results.result_bytes
             if size > OVERRUN_BYTES or self._is_overdue() or self.attempt.is_leaving():
                 break
-        return outcomes + [_UNSTARTED] * (len(entries) - len(outcomes))
+        return outcomes + [UNSTARTED] * (len(entries) - len(outcomes))
 
     def _explain(self, error: WorkerLostError, index: int, offset: int) -> WorkerLostError:
         """Name the host, the function and the item of a call that has lost its node."""
         form, first, settings = self._chunk.form, self._chunk.first, self._submitter.settings
-        running, dump = self._meter.explain_death(error.pid)
+        running = self._meter.find_running(error.pid)
+        cause, line_break, stack = str(error).partition("\n")
         offset = (running or 0) if form.layout == LISTED else offset
         call = describe_call(
             form.name, first if first < 0 else first + index * form.chunksize + offset, 1
@@ -190,8 +188,8 @@ class _Batch:
         if isinstance(error, TaskTimeoutError):
             limit = f"task_timeout={settings.task_timeout:g}"
             text = f"a call ran for longer than {limit} in {place} {attempt} {activity}"
-        elif "was lost" in str(error) and "to stop another task" not in str(error):
+        elif "was lost" in cause and "to stop another task" not in cause:
             text = f"a call lost {place} {attempt}: {error.ending} {activity}"
         else:
-            text = f"cannot run {call} on host {os.uname().nodename!r}: {error}"
-        return type(error)(text + describe_final_stack(dump), error.pid, error.ending)
+            text = f"cannot run {call} on host {os.uname().nodename!r}: {cause}"
+        return type(error)(text + line_break + stack, error.pid, error.ending)

@@ -25,8 +25,7 @@ from dsm_native.scale.local_handles import (
     MARKS,
     LocalHandle,
     describe_handle,
-    select_foreign,
-    warn_of_foreign,
+    refuse_foreign,
 )
 from dsm_native.shipping.packing import Parts, pack, split_value, unpack
 from dsm_native.shipping.pickling import pickled
@@ -55,9 +54,23 @@ class Code(NamedTuple):
 
 
 class Stored(NamedTuple):
-    """A pickle, or None if it is in the first parcel, and the parcels of its buffers."""
+    """A pickle, or None if it is the first buffer, and each buffer's parcel and index in that."""
 
     stream: bytes | None
+    places: tuple[tuple[str, int], ...]
+
+
+class Retained(NamedTuple):
+    """A value that a node unpickles once for a pool.
+
+    Attributes:
+        stored: The pickle of the value and its classes (pool_code.py).
+        slot: The name that its versions have in common.
+        parcels: The keys of all parcels that it needs.
+    """
+
+    stored: Stored
+    slot: str
     parcels: tuple[str, ...]
 
 
@@ -75,17 +88,15 @@ class Chunk:
     revisions: list[tuple[str, int]]
     parcels: list[str]
     handles: set[LocalHandle]
-    inbox: str
-    lists_objects: bool  # whether the reply names the objects of the host's cluster
     open_board: OpenBoard
 
 
 class Reply:
-    """The encoded outcomes of a chunk, and the handles that were foreign to its host."""
+    """The encoded outcomes of a chunk."""
 
-    def __init__(self, outcomes: list[Any], foreign: list[LocalHandle]) -> None:
-        self.outcomes, self.foreign = outcomes, foreign
-        self.objects: list[tuple[str, str]] = []  # see etcd/namesakes.py
+    def __init__(self, outcomes: list[Any]) -> None:
+        self.outcomes = outcomes
+        self.notices: list[str] = []  # of retries, for the submitter's log
 
     def __sizeof__(self) -> int:  # Dask spills results by their size
         if NUMBERS.issuperset(map(type, self.outcomes)):
@@ -157,7 +168,7 @@ def encode_result(result: Any, revisions: list[tuple[str, int]], extension: Any 
 
 
 def _decode_with_handles(encoded: Any, handles: set[LocalHandle]) -> Any:
-    warn_of_foreign(select_foreign(handles))
+    refuse_foreign(handles)
     return decode(encoded)
 
 

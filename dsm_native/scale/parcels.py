@@ -20,7 +20,7 @@ import os
 import pickle
 import weakref
 from _queue import Empty, SimpleQueue  # gevent replaces that of `queue`
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from posix import urandom
 from typing import Any, NoReturn
@@ -149,15 +149,40 @@ class HostCopy:
         self._file = file
 
 
+_Holds = dict[str, HostCopy]  # those of one board, by key
+_holds = PerProcess(dict[str, _Holds])  # by the name of the board
+
+
+def is_held(key: str) -> bool:
+    """Return whether this worker holds the parcel between its chunks."""
+    return any(key in holds for holds in _holds.get().copy().values())
+
+
 def hold_parcel(cluster: Cluster, board: Board, key: str, source: Source) -> HostCopy:
     """Return the host's copy of a parcel, and fetch it if the host has none."""
-    copy: HostCopy | None = get_retained((HostCopy, key))
-    if copy is not None:
+    if (copy := _holds.get().get(board.name, {}).get(key)) is not None:
         return copy
     with cluster.lock(f"\0parcel {key[:2]}"):  # parcels share a bounded number of locks
         file = _open_copy(cluster, key) or _create_copy(key, source)
-    held: HostCopy = retain((HostCopy, key), HostCopy(file), partial(board.has, key))
-    return held
+    copy = HostCopy(file)
+    with _changing.get():
+        if (holds := _holds.get().get(board.name)) is None:
+            holds = _holds.get()[board.name] = {}
+            retain((HostCopy, id(holds)), holds, partial(_release_withdrawn, board, holds))
+        return holds.setdefault(key, copy)
+
+
+def _release_withdrawn(board: Board, holds: _Holds) -> bool:
+    """Ask about all parcels at once, so that many of them delay no release."""
+    released = set(holds.copy())
+    with contextlib.suppress(Exception):  # the scheduler is gone, or cannot be reached
+        released.difference_update(board.select([*released]))
+    with _changing.get():
+        for key in released:
+            del holds[key]
+        if not holds:
+            del _holds.get()[board.name]
+        return bool(holds)
 
 
 def _create_copy(key: str, source: Source) -> OwnedDescriptor:
@@ -240,18 +265,21 @@ class _ReferringUnpickler(pickle.Unpickler):
 
 def load_stored(stored: Stored, resolve: Callable[[Any], Any] | None = None) -> Any:
     """Return a new copy of a value from a pool's `ValueStore`. `resolve` maps persistent ids."""
-    buffers = [buffer for key in stored.parcels for buffer in load_private(key)]
+    buffers = []
+    if stored.places:
+        parcels = {key: load_private(key) for key in dict(stored.places)}
+        buffers = [parcels[key][index] for key, index in stored.places]
     stream = stored.stream or buffers.pop(0)
     if resolve is None:
         return pickle.loads(stream, buffers=buffers)
-    return load_resolving(stream, buffers, resolve)
-
-
-def load_resolving(stream: Any, buffers: Sequence[Any], resolve: Callable[[Any], Any]) -> Any:
-    """Unpickle a value with persistent ids, which `resolve` maps to objects."""
     unpickler: Any = _ReferringUnpickler(io.BytesIO(stream), buffers=buffers)
     unpickler.persistent_load = resolve
     return unpickler.load()
+
+
+def is_loaded(key: str) -> bool:
+    """Return whether this node has loaded the parcel, and the host still holds it."""
+    return bool(get_retained(key) or get_retained((load_private, key)))
 
 
 def _require_copy(key: str) -> OwnedDescriptor:

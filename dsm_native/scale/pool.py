@@ -6,13 +6,13 @@ import contextlib
 import inspect
 import operator
 import threading
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from functools import partial
-from itertools import chain, islice
-from types import FunctionType, MethodType
+from itertools import chain
 from typing import Any, NoReturn, Self, cast
 
+from dsm_native._base.progress import check_progress, open_progress
 from dsm_native._base.validation import NODES_MAX, check_count
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
@@ -22,23 +22,24 @@ from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.mp.report import PoolReport
 from dsm_native.mp.streams import check_buffersize
-from dsm_native.pools.results import AsyncResult
+from dsm_native.pools.results import AsyncResult, count_known
 from dsm_native.scale.batch_sender import BatchSender, Session
 from dsm_native.scale.batch_sizes import REFRESH_S, Capacity
-from dsm_native.scale.batches import CALL, LISTED, SINGLE, TIMED, Failure
+from dsm_native.scale.batches import CALL, LISTED, SINGLE, TIMED, Failure, decode_runs
 from dsm_native.scale.diagnosis import HOSTS_ANSWER_S, collect_stacks
 from dsm_native.scale.encoding import CHUNKS_PER_SLOT
 from dsm_native.scale.engines import engine_of
 from dsm_native.scale.executor import HostsExecutor
 from dsm_native.scale.host import describe_host
-from dsm_native.scale.meters import name_function
+from dsm_native.scale.pool_code import identify_function
 from dsm_native.scale.repeats import is_mostly_repeated
-from dsm_native.scale.streams import Stream, StreamIterator
+from dsm_native.scale.streams import Advance, Stream, StreamIterator
 from dsm_native.shipping.functions import has_state
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 
 Call = Callable[..., Any]
 Callback = Callable[[Any], object] | None
+Progress = Callable[[int], object] | bool | None
 
 
 class HostsPool:
@@ -72,7 +73,7 @@ class HostsPool:
         initargs: Iterable[Any] = (),
         *,
         cluster: str = "hosts",
-        retries: Count = 1,
+        retries: Count = 0,
         task_timeout: Duration | None = None,
         **options: Any,
     ) -> None:
@@ -170,15 +171,44 @@ class HostsPool:
 
     # ---- maps ------------------------------------------------------------------------------------
 
-    def map(self, func: Call, iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
-        """Return ``[func(item) for item in iterable]``, computed on all hosts."""
-        return self._start_map(func, _list_items(iterable), chunksize, False)()
+    def map(
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: int | None = None,
+        *,
+        progress: Progress = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """Return ``[func(item) for item in iterable]``, computed on all hosts.
+
+        Args:
+            func: The function.
+            iterable: The items.
+            chunksize: The number of items that run in order in one process.
+            progress: True shows a bar on standard error. A function is called with 1 for each
+                finished item.
+            return_exceptions: Whether an exception, a crash or a timeout takes its item's place in
+                the results. A lost host does so for all items of its running batches.
+
+        Raises:
+            ValueError: If the pool is closed, or `chunksize` is less than 1.
+        """
+        items = _list_items(iterable)
+        return self._start_map(func, items, chunksize, False, progress, return_exceptions)()
 
     def starmap(
-        self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: int | None = None
+        self,
+        func: Call,
+        iterable: Iterable[Iterable[Any]],
+        chunksize: int | None = None,
+        *,
+        progress: Progress = None,
+        return_exceptions: bool = False,
     ) -> list[Any]:
-        """Return ``[func(*item) for item in iterable]``, computed on all hosts."""
-        return self._start_map(func, _list_items(iterable), chunksize, True)()
+        """Return ``[func(*item) for item in iterable]``. The other arguments are those of `map`."""
+        items = _list_items(iterable)
+        return self._start_map(func, items, chunksize, True, progress, return_exceptions)()
 
     def map_async(
         self,
@@ -209,6 +239,8 @@ class HostsPool:
         chunksize: int = 1,
         *,
         buffersize: int | None = None,
+        progress: Progress = None,
+        return_exceptions: bool = False,
     ) -> StreamIterator:
         """Return an iterator over ``func(item)`` for each item, in order.
 
@@ -219,11 +251,13 @@ class HostsPool:
                 Chunks are sent in batches, so quick calls need no larger value.
             buffersize: The most chunks that are taken from the input and not yet read. Defaults
                 to a few batches for each of the engine's slots.
+            progress: As for `map`. It advances while the iterator is read.
+            return_exceptions: As for `map`.
 
         Raises:
             ValueError: If the pool is closed, or `chunksize` or `buffersize` is less than 1.
         """
-        return self._imap(func, iterable, chunksize, buffersize, True)
+        return self._imap(func, iterable, chunksize, buffersize, True, progress, return_exceptions)
 
     def imap_unordered(
         self,
@@ -232,16 +266,28 @@ class HostsPool:
         chunksize: int = 1,
         *,
         buffersize: int | None = None,
+        progress: Progress = None,
+        return_exceptions: bool = False,
     ) -> StreamIterator:
         """Return an iterator like that of `imap`, with results in the order of their arrival."""
-        return self._imap(func, iterable, chunksize, buffersize, False)
+        return self._imap(func, iterable, chunksize, buffersize, False, progress, return_exceptions)
 
     def _imap(
-        self, func: Call, items: Any, size: int, buffersize: int | None, is_ordered: bool
+        self,
+        func: Call,
+        items: Any,
+        size: int,
+        buffersize: int | None,
+        is_ordered: bool,
+        progress: Progress,
+        returns: bool,
     ) -> StreamIterator:
         bound = check_buffersize(buffersize)
-        stream = self._start(func, items, size, False, is_ordered=is_ordered, buffersize=bound)
-        results: Any = StreamIterator(stream)
+        check_progress(progress)
+        stream = self._start(
+            func, items, size, False, returns, is_ordered=is_ordered, buffersize=bound
+        )
+        results: Any = StreamIterator(stream, open_progress(progress, count_known(items)))
         if size > 1:  # as in `multiprocessing`, a generator, which ends at an exception
             results = (result for chunk in results for result in chunk)
         return cast(StreamIterator, results)
@@ -256,9 +302,16 @@ class HostsPool:
         return self._track(call, *(callbacks if items else (None, None)))
 
     def _start_map(
-        self, func: Call, items: Any, size: int | None, is_star: bool
+        self,
+        func: Call,
+        items: Any,
+        size: int | None,
+        is_star: bool,
+        progress: Progress = None,
+        returns: bool = False,
     ) -> Callable[[], list[Any]]:
         """Start a map, and return the function that waits for its results."""
+        check_progress(progress)
         block = 1
         if size is None or not items:
             self._capacity.refresh()
@@ -269,21 +322,23 @@ class HostsPool:
             if not (is_sharing or has_state(func) or is_mutable(func)):
                 size, block = 1, size  # the program cannot tell, and single items balance better
         # No result is read before the last one, so the first batches need not be small.
-        known = _identify_function(func), size
-        stream = self._start(func, items, size, is_star, block=block, function=known)
+        known = identify_function(func), size
+        stream = self._start(
+            func, items, size, is_star, returns, block=block, function=known, stops_at_loss=True
+        )
         stream.lift_bound()
-        return partial(_collect, stream, size > 1)
+        return partial(_collect, stream, size > 1, open_progress(progress, len(items)))
 
-    def _start(self, func: Call, items: Any, size: int, is_star: bool, **options: Any) -> Stream:
+    def _start(
+        self, func: Call, items: Any, size: int, is_star: bool, returns: bool, **options: Any
+    ) -> Stream:
         self._check_running()
         if (size := operator.index(size)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {size}")
-        layout = SINGLE if size == 1 else TIMED if self._is_timed else LISTED
+        layout = SINGLE if size == 1 else TIMED if self._is_timed or returns else LISTED
         count = _count_items(items)  # 0 for an iterator
-        if size > 1:
-            size = min(size, GROUP_MAX) if self._is_timed else size
-            items = _cut_chunks(items, size)
-        sender = BatchSender(self._session, func, layout, size, is_star, is_lazy=not count)
+        size = min(size, GROUP_MAX) if layout == TIMED else size
+        sender = BatchSender(self._session, func, layout, size, is_star, bool(returns))
         self._capacity.refresh()
         stream = Stream(sender, self._capacity, total=-(-count // size), **options)
         stream.start(items)
@@ -374,12 +429,6 @@ def _check_arguments(initializer: object, options: dict[str, Any]) -> None:
         )
 
 
-def _identify_function(func: Any) -> Hashable:
-    inner = func.func if type(func) is partial else func
-    inner = inner.__func__ if type(inner) is MethodType else inner
-    return inner.__code__ if type(inner) is FunctionType else name_function(inner)
-
-
 def _list_items(iterable: Iterable[Any]) -> list[Any] | range:
     return iterable if type(iterable) is range else list(iterable)
 
@@ -390,29 +439,26 @@ def _count_items(items: Any) -> int:
     return 0
 
 
-def _cut_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    rest = iter(items)
-    while chunk := list(islice(rest, size)):
-        yield chunk
-
-
 def _decode_call(sender: BatchSender, batch: Future[Any]) -> Any:
-    (run,) = sender.decode(sender.receive(batch).outcomes)
+    (run,) = decode_runs(sender.receive(batch).outcomes, sender.form, -1)
     if isinstance(run, Failure):
         raise run.error
     return run[0]
 
 
-def _collect(stream: Stream, is_chunked: bool) -> list[Any]:
+def _collect(
+    stream: Stream, is_chunked: bool, progress: contextlib.AbstractContextManager[Advance | None]
+) -> list[Any]:
     """Wait for all chunks. Return their results, or raise the first one's exception."""
     results: list[Any] = []
     failure = None
     try:
-        while (run := stream.take_run()) is not None:
-            if isinstance(run, Failure):
-                failure = failure or run
-            elif failure is None:
-                results.extend(chain.from_iterable(run) if is_chunked else run)
+        with progress as advance:
+            while (run := stream.take_run(None, advance)) is not None:
+                if isinstance(run, Failure):
+                    failure = failure or run
+                elif failure is None:
+                    results.extend(chain.from_iterable(run) if is_chunked else run)
     except BaseException as error:  # such as KeyboardInterrupt
         stream.stop(error)
         raise

@@ -19,24 +19,29 @@ import multiprocessing
 import sys
 import threading
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack
 from itertools import chain, islice
 from multiprocessing.pool import IMapIterator
 from typing import Any
 
 from dsm_native._base.deadline import time_left
+from dsm_native._base.notes import note_item
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
+from dsm_native.exceptions import WorkerLostError
 from dsm_native.scale.batch_sender import BatchSender
 from dsm_native.scale.batch_sizes import BatchSizes, Capacity, Demand, Host
 from dsm_native.scale.batches import (
     BATCH_BYTES,
     BATCH_S,
+    SINGLE,
     TIMED,
     Failure,
     Run,
     count_chunks,
+    decode_runs,
 )
 from dsm_native.scale.messages import NUMBERS, Reply
 
@@ -45,6 +50,7 @@ FILL_S = 0.2  # after which an incomplete batch is sent
 TICK_CHUNKS_MIN = 20  # an input that yields fewer per tick is not waited for
 UNREAD_BYTES_PER_SLOT = 4 * BATCH_BYTES
 RUN_BYTES, RESULT_BYTES = 1 << 16, 64  # that an unread run and result count as, besides their data
+Advance = Callable[[int], None]
 
 
 class Stream:
@@ -58,6 +64,7 @@ class Stream:
         block: A failure skips the later unsent chunks of its block of this many. They yield None.
         total: The expected number of chunks, or 0.
         function: As for `BatchSizes`.
+        stops_at_loss: Whether a `WorkerLostError` ends the map at once.
     """
 
     def __init__(
@@ -69,10 +76,14 @@ class Stream:
         block: int = 1,
         total: int = 0,
         function: Hashable = None,
+        stops_at_loss: bool = False,
     ) -> None:
         self._sender, self._capacity, self._total = sender, capacity, total
         self._sizes = BatchSizes(capacity, total, function)
         self._is_ordered, self._buffersize, self._block = is_ordered, buffersize, block
+        self._form, self._stops_at_loss = sender.form, stops_at_loss
+        self._last_chunk = -1, 0  # the number and the length of a chunk that is shorter
+        self._unreported = 0  # finished items that `take_run` has not passed to `advance`
         self._changed = threading.Condition()
         self._fresh: list[Any] = []
         self._unsent: list[tuple[int, list[Any]]] = []  # a heap, by the first chunk's number
@@ -91,14 +102,27 @@ class Stream:
         self._ending: BaseException | None = None  # the reason for a stop
         self._is_over = threading.Event()
 
-    def start(self, chunks: Iterable[Any]) -> None:
+    def start(self, items: Iterable[Any]) -> None:
         """Start both threads."""
+        chunks = items if self._form.layout == SINGLE else self._cut_chunks(items)
         threading.Thread(
             target=self._feed, args=[chunks, self._sender], name="dsm feeder", daemon=True
         ).start()
         threading.Thread(target=self._dispatch, name="dsm batches", daemon=True).start()
 
     # ---- the feeder ------------------------------------------------------------------------------
+
+    def _cut_chunks(self, items: Iterable[Any]) -> Iterator[list[Any]]:
+        rest, size, number = iter(items), self._form.chunksize, 0
+        while chunk := list(islice(rest, size)):
+            if len(chunk) < size:
+                self._last_chunk = number, len(chunk)
+            yield chunk
+            number += 1
+
+    def _count_items(self, start: int, count: int) -> int:
+        (last, length), size = self._last_chunk, self._form.chunksize
+        return count * size - (size - length) * (start <= last < start + count)
 
     def _feed(self, chunks: Iterable[Any], sender: BatchSender) -> None:
         def note_end() -> None:
@@ -109,7 +133,7 @@ class Stream:
             while not self._is_exhausted and (count := self._await_demand()):
                 self._encode(islice(rest, count), sender)
         except BaseException as error:  # the input's exception is its last outcome
-            self._fail_next(error)
+            self._fail_next(error, is_of_input=True)
             note_end()
         with self._changed:
             self._is_feeding = False
@@ -163,11 +187,13 @@ class Stream:
             if self._ending is not None:
                 return
 
-    def _fail_next(self, error: BaseException) -> None:
+    def _fail_next(self, error: BaseException, is_of_input: bool = False) -> None:
         with self._changed:
             self._flush()
+            if self._form.layout == SINGLE and not is_of_input:
+                note_item(error, self._numbered)
             self._numbered += 1
-            self._finish(self._numbered - 1, [Failure(error)])
+            self._finish(self._numbered - 1, [Failure(error)], is_of_input=is_of_input)
 
     def _flush(self) -> None:
         if entries := self._fresh[:]:
@@ -280,8 +306,12 @@ class Stream:
                 self._batch_count -= 1
                 self._finish(start, [Failure(error, len(entries))])
             return
-        outcomes, offset, decode = iter(reply.outcomes), 0, self._sender.decode
-        decoded = [decode(list(islice(outcomes, n))) if ran else [] for n, ran in reply.spans]
+        outcomes, decoded, offset = iter(reply.outcomes), [], 0
+        for count, has_run in reply.spans:
+            taken = list(islice(outcomes, count * has_run))
+            decoded.append(decode_runs(taken, self._form, start + offset))
+            offset += count
+        offset = 0
         with self._changed:
             self._batch_count -= 1
             self._sizes.adapt(reply)
@@ -293,9 +323,14 @@ class Stream:
                 offset += count
         reply.outcomes = []  # the engine may retain its future for a while
 
-    def _finish(self, start: int, runs: list[Run], bytes_each: int = 0) -> None:
+    def _finish(
+        self, start: int, runs: list[Run], bytes_each: int = 0, is_of_input: bool = False
+    ) -> None:
         for run in runs:
             count = count_chunks(run)
+            if not is_of_input:
+                self._unreported += self._count_items(start, count)
+                run = self._place_failure(start, run) if isinstance(run, Failure) else run  # noqa: PLW2901
             if isinstance(run, Failure) and self._block > 1:
                 self._first_failures.setdefault(start // self._block, start)
             if self._is_wanted:
@@ -305,18 +340,36 @@ class Stream:
             start, self._arrived = start + count, self._arrived + count
         self._changed.notify_all()
 
+    def _place_failure(self, start: int, failure: Failure) -> Run:
+        """Return the run for failed chunks. Their exception may take the place of each item."""
+        error, numbers = failure.error, range(start, start + failure.length)
+        if self._form.returns_exceptions:
+            if self._form.layout == SINGLE:
+                return [error] * failure.length
+            return [[error] * self._count_items(number, 1) for number in numbers]
+        if self._stops_at_loss and isinstance(error, WorkerLostError):
+            self._ending = self._ending or error
+        return failure
+
     # ---- the reader and the pool -----------------------------------------------------------------
 
-    def take_run(self, deadline: float | None = None) -> Run | None:
-        """Return the next results, the failure of one chunk, or None at the end."""
+    def take_run(self, deadline: float | None, advance: Advance | None) -> Run | None:
+        """Return the next results, the failure of one chunk, or None at the end.
+
+        `advance` gets the numbers of items that finish meanwhile.
+        """
+        while advance is not None:
+            with self._changed:
+                self._await_run(deadline, lambda: self._unreported > 0)
+                count, self._unreported = self._unreported, 0
+                is_ready = self._provided in self._finished or not count
+            advance(count)
+            if is_ready:
+                break
         with self._changed:
-            while self._provided not in self._finished:
-                if not self._is_feeding and self._is_exhausted and self._provided == self._numbered:
-                    return None
-                if self._ending is not None:
-                    raise self._ending
-                if not self._changed.wait(time_left(deadline)):
-                    raise multiprocessing.TimeoutError
+            self._await_run(deadline, bool)
+            if self._provided not in self._finished:
+                return None
             run, size = self._finished.pop(self._provided)
             if isinstance(run, Failure) and run.length > 1:
                 self._finished[self._provided + 1] = Failure(run.error, run.length - 1), size
@@ -325,6 +378,15 @@ class Stream:
             self._unread_bytes -= size
             self._changed.notify_all()
             return run
+
+    def _await_run(self, deadline: float | None, is_due: Callable[[], bool]) -> None:
+        while self._provided not in self._finished and not is_due():
+            if not self._is_feeding and self._is_exhausted and self._provided == self._numbered:
+                return
+            if self._ending is not None:
+                raise self._ending
+            if not self._changed.wait(time_left(deadline)):
+                raise multiprocessing.TimeoutError
 
     def note_read(self) -> None:
         """Record that the program has read all runs that it has taken."""
@@ -362,8 +424,10 @@ class Stream:
 class StreamIterator(IMapIterator):  # type: ignore[type-arg]
     """The iterator of `imap` and `imap_unordered`. It continues after a chunk's exception."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: Stream, progress: AbstractContextManager[Advance | None]) -> None:
         self._stream, self._results, self._refilling = stream, deque[Any](), threading.Lock()
+        self._progress = ExitStack()
+        self._advance = self._progress.enter_context(progress)
 
     def __next__(self, timeout: Duration | None = None) -> Any:
         while True:
@@ -386,7 +450,8 @@ class StreamIterator(IMapIterator):  # type: ignore[type-arg]
         try:
             if self._results:  # another thread has refilled them
                 return
-            if (run := self._stream.take_run(deadline)) is None:
+            if (run := self._stream.take_run(deadline, self._advance)) is None:
+                self._progress.close()
                 raise StopIteration
             if isinstance(run, Failure):
                 self._stream.note_read()

@@ -7,24 +7,29 @@ unless everything that it refers to is known to be constant.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import sys
 import threading
 import types
+import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from dsm_native._native.tasks.payload import living
 from dsm_native._native.tasks.worker_channel import Function
+from dsm_native._native.weak_set import WeakSet
 from dsm_native.regions.region import Region
 from dsm_native.shipping.global_generators import note_initializer
-from dsm_native.shipping.namespaces import Afresh, globals_of, name_of
+from dsm_native.shipping.namespaces import Afresh, globals_of, list_wrapped, name_of
 from dsm_native.shipping.pickling import Encoded, is_importable, tasks_are_submitted
 
 KNOWN_MAX = 512  # the most unused functions that the nodes cache
 KNOWN_BYTES_MAX = 1 << 20  # the limit on the total size of their pickles
-_DEPTH_MAX = 3
+LARGE_MAX = 16  # the most large functions that stay on the nodes between their tasks
+_DEPTH_MAX, _SMALL_BYTES = 3, 4096
 _CONSTANT = (types.ModuleType, types.BuiltinFunctionType, Region)
 _ATOMS = (int, float, complex, str, bytes, bool, type(None))
 
@@ -84,6 +89,53 @@ def has_state(value: Any) -> bool:
     return not plain and not is_importable(value)
 
 
+def _list_bindings(function: Any, seen: set[int]) -> list[tuple[dict[str, Any], str, int]]:
+    """Return the address of each global that a function by value uses, also through others."""
+    if type(function) is not types.FunctionType or id(function) in seen or is_importable(function):
+        return []
+    seen.add(id(function))
+    bindings, namespace = [], function.__globals__
+    for name in globals_of(function.__code__):
+        value = namespace.get(name)
+        bindings += [(namespace, name, id(value)), *_list_bindings(value, seen)]
+    return bindings
+
+
+def _captures_little(function: Any) -> bool:
+    """Return whether a function or its partial holds only small constants, besides its globals."""
+    if type(function) is partial:
+        values = [*function.args, *function.keywords.values()]
+        return _are_small(values) and _captures_little(function.func)
+    values = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    with contextlib.suppress(ValueError):  # a cell that is still empty
+        return _are_small(values + [cell.cell_contents for cell in function.__closure__ or ()])
+    return False
+
+
+def _are_small(values: list[Any]) -> bool:
+    return all(type(one) in _ATOMS and sys.getsizeof(one) < _SMALL_BYTES for one in values)
+
+
+class _Large(NamedTuple):
+    """The latest version of a large function. The program can submit it again while it is current.
+
+    Attributes:
+        entry: Keeps it on the nodes.
+        anchor: The callable, or its code if equal callables may come and go.
+        bindings: The result of `_list_bindings`.
+    """
+
+    entry: Function
+    anchor: weakref.ref[Any]
+    bindings: list[tuple[dict[str, Any], str, int]]
+
+    def is_current(self) -> bool:
+        """Return False if the program has dropped the callable, or has rebound a global of it."""
+        return self.anchor() is not None and all(
+            id(namespace.get(name)) == address for namespace, name, address in self.bindings
+        )
+
+
 class Functions:
     """The function table of one process, or of one executor that has an initializer.
 
@@ -101,6 +153,8 @@ class Functions:
         self._latest: deque[tuple[int, Function]] = deque()  # each with its key in `_by_identity`
         self._latest_bytes = 0
         self._large: deque[Function] = deque(maxlen=1)  # the last one too large for a record
+        self._current: dict[Any, _Large] = {}  # by anchor and wrappers; the oldest is first
+        self._tables = WeakSet([self])  # with those of initializers
         self._lock = threading.Lock()  # guards `_latest` and `_latest_bytes`
 
     def with_initializer(self, initializer: Any, arguments: tuple[Any, ...]) -> Functions:
@@ -108,6 +162,7 @@ class Functions:
         table = Functions(self._encode)
         table.gone, table._numbers, table._large = self.gone, self._numbers, self._large
         note_initializer(initializer)
+        self._tables.add(table)
         call = (initializer, arguments)
         table._setup = table._new(self._encode(call), None, name_of(initializer))
         return table
@@ -128,23 +183,40 @@ class Functions:
         if signature is None and type(function) is not types.FunctionType and has_state(function):
             if mapped:
                 return self._new(self._encode(function), self._setup, name_of(function))
-            return self._numbered(self._encode(Afresh(function)), name_of(function))
-        entry = self._numbered(self._encode(function), name_of(function))
+            return self._numbered(self._encode(Afresh(function)), function)
+        entry = self._numbered(self._encode(function), function)
         if signature is not None and not entry.payloads:
             self._by_identity[id(function)] = function, signature, entry
             self._retain(id(function), entry)
         return entry
 
-    def _numbered(self, encoded: Encoded, name: str) -> Function:
+    def _numbered(self, encoded: Encoded, function: Any) -> Function:
         setup = self._setup
         entry: Function | None = living(self._by_payload, (encoded[0], setup and setup.number))
         if entry is None:
-            entry = self._new(encoded, setup, name)
+            entry = self._new(encoded, setup, name_of(function))
             if not entry.payloads:
                 self._retain(0, entry)
         if entry.payloads:
             self._large.append(entry)
+            self._retain_large(function, entry)
         return entry
+
+    def _retain_large(self, function: Any, entry: Function) -> None:
+        """Retain a function in place of its earlier version, so that its caches persist."""
+        *wrappers, anchor = list_wrapped(function)
+        inner = anchor.func if type(anchor) is partial else anchor
+        if type(inner) is types.MethodType and inner is anchor:
+            anchor, inner = inner.__self__, inner.__func__
+        elif type(inner) is types.FunctionType and _captures_little(anchor):
+            anchor = inner.__code__
+        key = id(anchor), *(one for one in wrappers if isinstance(one, type))
+        with contextlib.suppress(TypeError):  # it has no weak references
+            large = _Large(entry, weakref.ref(anchor), _list_bindings(inner, set()))
+            self._current.pop(key, None)
+            self._current[key] = large
+        for old in [*self._current.copy()][:-LARGE_MAX]:
+            self._current.pop(old, None)
 
     def _new(self, encoded: Encoded, setup: Function | None, name: str) -> Function:
         return Function(next(self._numbers), encoded, setup, name, self.gone, self._by_payload)
@@ -161,6 +233,10 @@ class Functions:
                 if identity in self._by_identity and self._by_identity[identity][2] is entry:
                     evicted.append(self._by_identity.pop(identity))
 
-    def release_large(self) -> None:
-        """Release the last large function. Called when no task is in flight."""
+    def release_large(self, is_closing: bool = False) -> None:
+        """Release the large functions that are outdated. Called when no task is in flight."""
         self._large.clear()
+        for table in list(self._tables):
+            for key, large in table._current.copy().items():
+                if is_closing or not large.is_current():
+                    table._current.pop(key, None)

@@ -3,7 +3,7 @@
 A function that is pickled by value has its own copy of the globals, so a task would not see what an
 initializer has stored. Here they share one namespace, as in a child of `multiprocessing`. Globals
 and classes that the initializer uses or sets belong to the worker from then on. The others have the
-value that they had at submission.
+value that they had at submission, or that an earlier call of the same function has assigned.
 
 A class exists once per process, but cached functions may have brought it in different states. Each
 function's state is restored when it is called. A thread is in at most one `Namespaces`.
@@ -28,6 +28,8 @@ SENT = "__dsm_sent__"  # in shared globals: the values last received, even if si
 GIVEN = "__dsm_given__"  # in a task's other copied globals: the ids of the received values
 
 Globals = dict[str, Any]
+Name = tuple[int, str]  # the origin of a namespace, and a name in it
+_ABSENT = object()
 
 
 class Afresh:
@@ -72,6 +74,7 @@ class _ThreadState(threading.local):
     running: Namespaces | None = None
     restorers: list[Callable[[], None]]  # each restores part of the state being loaded
     named: _NamedFunctions
+    assigned: set[Name]  # the shared globals that the functions being loaded may assign
 
 
 _state = _ThreadState()
@@ -113,7 +116,8 @@ class Namespaces:
     def __init__(self) -> None:
         self.shared: dict[int, Globals] = {}  # by origin
         self.classes: WeakSet[type] = WeakSet()
-        self.own_names: set[tuple[int, str]] = set()
+        self.own_names: set[Name] = set()
+        self._assigners: dict[Name, dict[Name, Any]] = {}  # see `_switch_caches`
         self.own_classes: dict[type, _Attributes] = {}
         self.initialized = True
         self.owned = False  # whether the worker's own names have been determined
@@ -122,29 +126,53 @@ class Namespaces:
         """Decode a value whose functions use these namespaces."""
         try:
             _state.loading, _state.restorers, _state.named = self, [], _NamedFunctions()
+            _state.assigned = set()
             return decode(*encoded)
         finally:
             _state.loading, _state.restorers = None, []
             vars(_state).pop("named", None)
+
+    def load_retained(
+        self, decode: Callable[..., Any], *encoded: Any
+    ) -> tuple[Any, list[Callable[[], None]]]:
+        """Decode a value for a cache. Also return the functions that restore its state."""
+        value, restorers, named, assigned = self.load(
+            lambda: (decode(*encoded), _state.restorers, _state.named, _state.assigned)
+        )
+        if type(value) is FunctionType and value.__name__ not in value.__globals__:
+            named.arrivals.pop(value, None)  # it does not refer to its own name
+        if named.arrivals:
+            restorers.append(named.restore)
+        if not self.initialized:  # see `_afresh`
+            self._claim_names()
+        if names := assigned - self.own_names:
+            restorers.append(partial(self._switch_caches, names, {}))
+        return value, restorers + [attributes.restore for attributes in self.own_classes.values()]
+
+    def _switch_caches(self, names: set[Name], saved: dict[Name, Any]) -> None:
+        """Give a function the values that its own calls have assigned to these globals.
+
+        Those of another function, or of an earlier version, may depend on other settings.
+        """
+        for key in names:
+            if (previous := self._assigners.get(key)) is not saved:
+                namespace, name = self.shared[key[0]], key[1]
+                sent = namespace[SENT].get(name, _ABSENT)
+                if (value := namespace.pop(name, sent)) is not sent and previous is not None:
+                    previous[key] = value
+                if (value := saved.pop(key, sent)) is not _ABSENT:
+                    namespace[name] = value
+                self._assigners[key] = saved
 
     def load_function(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """Decode a task function for the cache.
 
         Each call first restores the state that it came with.
         """
-        function, restorers, named = self.load(
-            lambda: (decode(*encoded), _state.restorers, _state.named)
-        )
-        if type(function) is FunctionType and function.__name__ not in function.__globals__:
-            named.arrivals.pop(function, None)  # it does not refer to its own name
-        if named.arrivals:
-            restorers.append(named.restore)
+        function, restorers = self.load_retained(decode, *encoded)
         name = name_of(function)
         if type(function) is Afresh:
             function = partial(self._call_afresh, [function], (decode, *encoded))
-            if not self.owned:
-                self._claim_names()
-        restorers += [attributes.restore for attributes in self.own_classes.values()]
         if not restorers:
             if _wrapped(function) is not None:
                 function.__qualname__ = name
@@ -257,7 +285,9 @@ def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: 
         return make(code, copied, *more)
     if not loading.initialized:
         loading.shared.setdefault(copied[ORIGIN], {**copied, SENT: {}})
-    return make(code, loading.shared.get(copied[ORIGIN], copied), *more)
+    if (origin := copied[ORIGIN]) in loading.shared:
+        _state.assigned.update((origin, name) for name in globals_assigned_by(code))
+    return make(code, loading.shared.get(origin, copied), *more)
 
 
 def name_function(function: FunctionType, arrive: Callable[[], None]) -> None:

@@ -47,6 +47,7 @@ from dsm_native.shipping import (
     global_generators,
     inheritance,
     libraries,
+    mapped,
     namespaces,
     symbols,
     tensors,
@@ -54,15 +55,12 @@ from dsm_native.shipping import (
 )
 from dsm_native.shipping.import_guard import being_imported
 
-# Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
-Extension = Callable[[Any, Callable[[Any], Any]], Any]
+Extension = Callable[[Any], Any]  # returns an object's reduction, or None to decline
 _StartReferences = Callable[[], Callable[[Any], Any]]
 Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
-_WrapCreation = Callable[[type, Callable[..., type], Callable[[Any], Any]], Callable[..., type]]
 
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
-_EXTENDED = (b"loguru", b"numba")  # the packages whose objects an extension may reduce
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -86,7 +84,7 @@ def pickled(
     observer: shared_views.Reducer | None = None,
     tables: Any = None,
     references: _StartReferences | None = None,
-    creation: _WrapCreation | None = None,
+    is_remote: bool = False,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -103,8 +101,7 @@ def pickled(
         observer: Called with each object that is not of a built-in type, and may reduce it.
         tables: The `Tables` that provide the pickles of large globals.
         references: Returns the pickler's `persistent_id`, whenever pickling starts or restarts.
-        creation: Called with each class that is pickled by value, the function that creates it,
-            and cloudpickle's reducer. Returns the function to use.
+        is_remote: Whether the receiver is on another host, and so cannot map this host's files.
     """
     if not shared_views.are_present():
         views = None
@@ -128,8 +125,7 @@ def pickled(
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
             data = _dump_by_name(value, plain_callback, on_restart, shared, views, references)
-            extended = () if extension is None else _EXTENDED
-            if not has_any(data, (b"main__", b"multiprocessing", *extended, *_encoded_names)):
+            if not has_any(data, (b"main__", b"multiprocessing", *_encoded_names)):
                 return data
         except (pickle.PicklingError, AttributeError, TypeError, ImportError):
             pass  # cloudpickle either succeeds or reports the error
@@ -141,27 +137,25 @@ def pickled(
     if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
         _send_by_value(MAIN[1])
     with io.BytesIO() as file:
+        pickler = _Pickler(file, buffer_callback, shared, is_remote)
         try:
-            pickler = _Pickler(file, 5, buffer_callback=buffer_callback)
-            pickler.arrays, pickler.by_value, pickler.unfinished = arrays, by_value, set()
-            pickler.extension, pickler.shared, pickler.views = extension, shared, views
-            pickler.containers, pickler.tables = containers.reducers(False), tables
-            pickler.creation = creation
+            pickler.arrays, pickler.by_value = arrays, by_value
+            pickler.extension, pickler.views, pickler.tables = extension, views, tables
             if references is not None:
                 pickler.persistent_id = references()
             pickler.dump(value)
             if tables is not None:
                 tables.check_sharing(pickler)
         except Exception as error:
-            _add_advice(value, error)
+            _add_advice(pickler, error)
             raise
         return file.getvalue()
 
 
-def _add_advice(value: Any, error: Exception) -> None:
+def _add_advice(pickler: _Pickler, error: Exception) -> None:
     """Add notes to the error of a value that could not be pickled."""
-    if not isinstance(error, UsageError) and not inheritance.is_refused(error):
-        _name_global(value, error)
+    if not inheritance.is_refused(error):
+        pickler.name_culprit(error)
     inheritance.advise(error)
     if _encoded_names:
         error.add_note(
@@ -172,13 +166,23 @@ def _add_advice(value: Any, error: Exception) -> None:
         )
 
 
+def _describe_culprit(owner: Any, culprit: str, error: Exception) -> str:
+    subject = owner.__qualname__ + "()" * (not isinstance(owner, type))
+    if isinstance(error, UsageError):  # it has its own remedy
+        return f"{subject} {culprit}, which cannot be sent"
+    return (
+        f"{subject} {culprit}, which cannot be pickled for the nodes; create it inside the "
+        "function, or use Cluster.lock(name) for a lock"
+    )
+
+
 def _reduce_by_either(first: shared_views.Reducer, second: shared_views.Reducer, value: Any) -> Any:
     return second(value) if (reduction := first(value)) is NotImplemented else reduction
 
 
 # Pickles a part of a call for another host. It raises UsageError for a writable shared array.
 pickle_for_host = functools.partial(
-    pickled, views=functools.partial(shared_views.refuse, "another host")
+    pickled, views=functools.partial(shared_views.refuse, "another host"), is_remote=True
 )
 
 
@@ -262,23 +266,6 @@ def _unpickled(data: bytes, *buffers: Any) -> Any:
     return stored_names.loads(data, buffers=buffers)
 
 
-def _name_global(function: Any, error: Exception) -> None:
-    """Add a note that names each unpicklable global of a function or of a class's methods."""
-    if isinstance(function, type):
-        for method in vars(function).values():
-            _name_global(method, error)
-    if not isinstance(function, FunctionType):
-        return
-    for name in function.__code__.co_names:
-        try:
-            cloudpickle.dumps(function.__globals__.get(name))
-        except Exception:
-            error.add_note(
-                f"{function.__qualname__}() uses the global {name!r}, which cannot be pickled for "
-                "the nodes; create it inside the function, or use Cluster.lock(name) for a lock"
-            )
-
-
 # Wrappers from `functools` and `typing` are pickled by value if the wrapped definition is.
 
 
@@ -348,7 +335,6 @@ class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     dispatch_table = ChainMap(
         {**WRAPPER_REDUCERS, **deferred.REDUCERS, **symbols.REDUCERS, CodeType: _reduce_code},
-        text_files.REDUCERS,
         cloudpickle.Pickler.dispatch_table,
     )
 
@@ -363,7 +349,7 @@ class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
 class _ReportingInt:
     """Is pickled as an int, and calls `report` at that moment."""
 
-    def __init__(self, number: int, report: Callable[[], None]) -> None:
+    def __init__(self, number: int, report: Callable[[], object]) -> None:
         self._number, self._report = number, report
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -392,25 +378,36 @@ class _Pickler(_DefinitionPickler):
     A manager's proxy is pickled with its authentication key, so that any receiver can use it.
     """
 
-    arrays: Callable[[Any], Any] | None
-    by_value: list[Any] | None
-    extension: Extension | None
-    shared: list[Any] | None
-    views: shared_views.Reducer | None
-    containers: containers.Reducers
-    tables: Any
-    creation: _WrapCreation | None
-    unfinished: set[int]  # the identities of the classes whose attributes are being pickled
+    arrays: Callable[[Any], Any] | None = None
+    by_value: list[Any] | None = None
+    extension: Extension | None = None
+    views: shared_views.Reducer | None = None
+    tables: Any = None
+
+    def __init__(
+        self, file: io.BytesIO, buffer_callback: Any, shared: list[Any] | None, is_remote: bool
+    ) -> None:
+        super().__init__(file, 5, buffer_callback=buffer_callback)
+        self.shared, self.containers = shared, containers.reducers(False)
+        # The definitions whose globals or attributes are being pickled, by address.
+        self.unfinished: dict[int, Any] = {}
+        # The definitions in a result serve only to rebuild it, so copies lose no writes there.
+        self._is_result = _on_node and shared is None and not is_remote
+        self._mappings = mapped.Mappings(shared, is_remote)
 
     def reducer_override(self, value: Any) -> Any:
         if reducer := _INNER_REDUCERS.get(kind := type(value)):
             return reducer(value)
         if (kind is FunctionType or kind is type) and _is_helper(value):
             return NotImplemented
-        if self.extension and (extended := self.extension(value, self._reduce_by_value)):
+        if self.extension and (extended := self.extension(value)):
             return extended
         if self.views and (reference := self.views(value)) is not NotImplemented:
             return reference
+        if not (self._is_result and self.unfinished):
+            text_files.refuse_writable_file(value)
+            if self.unfinished and (reference := self._mappings.reduce(value)):
+                return reference
         if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
             return _reduce_container(self.containers[type(value)], self.shared, value)
         if by_name := libraries.reduce_shared_object(value):
@@ -439,18 +436,39 @@ class _Pickler(_DefinitionPickler):
             if self.by_value is not None:
                 self.by_value.append(value)
             reduced = known_by_name(value, reduced, self.tables)
-            return self._track_class(value, reduced) if isinstance(value, type) else reduced
+            return self._track_definition(value, reduced)
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
 
-    def _track_class(self, cls: type, reduction: Any) -> Any:
-        """Count a class as unfinished until the last item of its state is pickled."""
+    def name_culprit(self, error: Exception) -> None:
+        """Add a note that names the global or attribute at which pickling has failed."""
+        if not self.unfinished:
+            return
+        owner = next(reversed(self.unfinished.values()))
+        if isinstance(owner, type):
+            role, values = "has the attribute", dict(vars(owner))
+        else:
+            names = sorted(namespaces.globals_of(owner.__code__) & owner.__globals__.keys())
+            role, values = "uses the global", {name: owner.__globals__[name] for name in names}
+        for name, value in values.items():
+            if not (isinstance(value, type | FunctionType) or name.startswith(("__", "_abc_"))):
+                trial = _Pickler(
+                    io.BytesIO(), lambda _: False, None if self.shared is None else [], False
+                )
+                trial.views, trial._mappings = self.views, self._mappings
+                trial.unfinished[0] = owner
+                try:
+                    trial.dump(value)
+                except Exception as other:
+                    if type(other) is type(error) and len(trial.unfinished) == 1:
+                        error.add_note(_describe_culprit(owner, f"{role} {name!r}", error))
+
+    def _track_definition(self, definition: Any, reduction: Any) -> Any:
+        """Count a definition as unfinished until the last item of its state is pickled."""
         make, arguments, (*state, number), *others = reduction
-        self.unfinished.add(id(cls))
-        last = _ReportingInt(number, functools.partial(self.unfinished.discard, id(cls)))
-        if self.creation is not None:
-            make = self.creation(cls, make, self._reduce_by_value)
+        self.unfinished[id(definition)] = definition
+        last = _ReportingInt(number, functools.partial(self.unfinished.pop, id(definition)))
         return make, arguments, (*state, last), *others
 
     def _is_method_of_unfinished_class(self, value: Any) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import pickle
 from collections import deque
+from collections.abc import Collection
 from functools import partial
 from itertools import combinations
 from typing import Any
@@ -27,7 +28,7 @@ TABLE_BYTES_MIN = 4096
 class _Table:
     """Unpickles as the container. `parts` are the objects within it, by address."""
 
-    def __init__(self, data: bytes, parts: dict[int, Any]) -> None:
+    def __init__(self, data: Any, parts: dict[int, Any]) -> None:
         self.data, self.parts = data, parts
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -57,10 +58,16 @@ def _pickle_table(container: Any) -> _Table | None:
 
 
 class Tables:
-    """The tables of one pickle. `memo` holds their pickles from one call to the next."""
+    """The tables of one pickle.
 
-    def __init__(self, memo: Memo) -> None:
-        self._memo = memo
+    Args:
+        memo: Holds their pickles from one call to the next.
+        as_buffers: Whether those pickles may be out-of-band buffers.
+    """
+
+    def __init__(self, memo: Memo, as_buffers: bool = False) -> None:
+        self._memo, self._as_buffers = memo, as_buffers
+        self._written: set[int] = set()  # the addresses in the pickler's memo, with `as_buffers`
         self._found: dict[int, tuple[Any, _Table | None]] = {}  # with each container, by address
         self.are_apart = True
 
@@ -70,11 +77,15 @@ class Tables:
             return value
         if id(value) not in self._found:
             table = self._memo.get(id(value), None, partial(_pickle_table, value), [value])
+            if table and self._as_buffers:
+                table = _Table(pickle.PickleBuffer(table.data), table.parts)
             self._found[id(value)] = value, table
         return self._found[id(value)][1] or value
 
     def check_sharing(self, pickler: pickle.Pickler) -> None:
         """Set `are_apart`, once the pickler has written everything else."""
+        if self._as_buffers:
+            self._written = set(pickler.memo.copy())
         if tables := [table.parts for _, table in self._found.values() if table]:
             rest = pickler.memo.copy()
             # The names and constants of code are in tuples, and are no sentinels.
@@ -83,3 +94,8 @@ class Tables:
             self.are_apart = all(
                 one.isdisjoint(other) for one, other in combinations(addresses, 2)
             ) and not any(find_constants(parts.values(), constants) for parts in tables)
+
+    def has_any(self, addresses: Collection[int]) -> bool:
+        """Return whether a finished pickle by value holds an object with one of these addresses."""
+        parts = [table.parts for _, table in self._found.values() if table]
+        return not all(one.isdisjoint(addresses) for one in (self._written, *map(dict.keys, parts)))

@@ -35,14 +35,15 @@ def is_shared_on_purpose(file: str) -> bool:
 
 
 def find_borrowed_storage(value: Any) -> Any:
-    """Return the storage of a tensor from `from_numpy` or `frombuffer`, or None."""
+    """Return the storage of a tensor from `from_numpy`, `frombuffer` or `from_file`, or None."""
     torch: Any = sys.modules.get("torch")
     if not hasattr(torch, "nn") or type(value) not in (torch.Tensor, torch.nn.Parameter):
         return None
-    if not _has_plain_storage(value) or value.is_shared() or value.is_conj() or value.is_neg():
+    if not _has_plain_storage(value) or value.is_conj() or value.is_neg():
         return None
     storage = value.untyped_storage()
-    return None if storage.resizable() else storage
+    is_borrowed = storage.filename if value.is_shared() else not storage.resizable()
+    return storage if is_borrowed else None
 
 
 def _has_plain_storage(tensor: Any) -> bool:

@@ -1,32 +1,29 @@
-"""Reports the in-memory copy that cloudpickle makes of a text file, if writes could be lost.
-
-The receiver warns on arrival. At a write, the log itself could lead to that copy.
-"""
+"""Refuses the files whose copies would lose data. cloudpickle copies a text file into memory."""
 
 from __future__ import annotations
 
+import contextlib
 import io
+import pickle
+import sys
 from typing import Any
-
-import cloudpickle  # type: ignore[import-untyped]
-
-from dsm_native._base.log import warn
 
 
 def _receive_copy(copy: io.StringIO) -> io.StringIO:
-    warn(
-        "this process has received an in-memory copy of the open file %r, and if it uses the copy, "
-        "writes do not reach the file; open it read-only, or in the process that writes",
-        copy.name,
-        once=("copy of a file", copy.name),
-    )
+    """Return the copy of a writable file. Tasks that earlier releases have saved name this."""
     return copy
 
 
-def _reduce_text_file(file: io.TextIOWrapper) -> Any:
-    restore, arguments = cloudpickle.Pickler.dispatch_table[io.TextIOWrapper](file)
-    is_risky = type(arguments[0]) is io.StringIO and file.writable()
-    return _receive_copy if is_risky else restore, arguments
+def refuse_writable_file(value: Any) -> None:
+    """Raise PicklingError for an open text file that a call could write to."""
+    if type(value) is io.TextIOWrapper and value is not sys.stdout and value is not sys.stderr:
+        with contextlib.suppress(ValueError):  # cloudpickle refuses a closed one
+            if value.writable():
+                raise pickle.PicklingError(
+                    f"cannot pickle the file {getattr(value, 'name', '')!r}, because it is open "
+                    "for writing and the writes to a copy would be lost; open it read-only, or in "
+                    "the process that writes"
+                )
 
 
 def refuse_temporary_file(value: Any) -> None:
@@ -36,6 +33,3 @@ def refuse_temporary_file(value: Any) -> None:
             "cannot pickle a NamedTemporaryFile, because its copy would delete the file; "
             "pass its name"
         )
-
-
-REDUCERS: dict[type, Any] = {io.TextIOWrapper: _reduce_text_file}

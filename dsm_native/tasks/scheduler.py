@@ -208,7 +208,7 @@ class Scheduler:
         self.stop()
         self._fail(self._take_unfinished(), ClosedError(f"{self._closed} before the task was done"))
         self.watch.defaults.close()
-        self.functions.release_large()
+        self.functions.release_large(is_closing=True)
         with contextlib.suppress(DSMError):  # the cluster may have stopped
             self.payloads.sweep()
         self.payloads.close()

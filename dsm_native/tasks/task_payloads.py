@@ -63,7 +63,7 @@ from dsm_native.tasks.payloads import (
 from dsm_native.tasks.spill import Record, SpillFile
 
 STORED_BYTES_MAX = 1 << 26  # above a map's read-ahead, so that lazy maps defer nothing
-BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one unshared object
+BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one object
 REUSE_S = 1.0  # an unused pickle and its objects are released after one to two such periods
 _ENDS_BYTES = 1024  # compared first, because a refilled buffer usually differs at its ends
 _STORE, _DEFER, _DIVERT = range(3)  # the routes of a new buffer
@@ -234,7 +234,11 @@ class TaskPayloads(Payloads):
             return b"" if type(entry) is Snapshot else entry.key, [entry]
         self.sent_bytes += sum(map(len, parts))
         if len(parts) > BUFFERS_MAX:
-            entries = [self._add(aligned(parts), sum(map(len, parts)), route)]
+            content = tuple((len(part), checksum(part)) for part in parts)
+            entries = [
+                living(self._known, content)
+                or self._add(aligned(parts), sum(map(len, parts)), route, self._known, content)
+            ]
         elif self._previous is not None:
             entries = self._add_unless_previous(parts, route, self._previous)
         else:

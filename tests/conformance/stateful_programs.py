@@ -92,41 +92,117 @@ def generate_program(seed):
 
 
 POOL_DEFINITIONS = """
-rng, LARGE, cache, count = np.random.default_rng(0), np.arange(20_000), {}, 0
+import dataclasses, enum
+RATE, LARGE, NAMES, MISSING = 1, np.arange(20_000), dict.fromkeys(range(3000), 1), object()
+model, memo = None, {}
 
-class Tally:
-    calls = 0
+class Mode(enum.Enum):
+    PLAIN, DOUBLE = 1, 2
 
-def draw(_):
-    return int(rng.choice(LARGE)), SETTINGS["offset"]
+@dataclasses.dataclass
+class Scorer:
+    mode: Mode = Mode.PLAIN
+    fallback: object = None
+    instance, bias = None, 0
 
-def remember(item):
-    return cache.setdefault(item % 2, len(cache)), len(LARGE)
+    def __call__(self, item):
+        return self.mode.value * build() + Scorer.bias + item, self.fallback is None
 
-def increment(_):
-    global count
-    count, Tally.calls = count + 1, Tally.calls + 2
-    return count, Tally.calls, bump(LARGE)
+    score = __call__
 
-def read_all(_):
-    return count, len(cache), Tally.calls, int(LARGE[0])
+@dataclasses.dataclass
+class Row:
+    number: int
+
+    def __radd__(self, other):
+        return other + self.number * RATE
+
+def build():
+    return RATE + int(LARGE[0]) + NAMES[0] + SETTINGS["offset"]
+
+def in_global(item):
+    global model
+    model = model or build()
+    return model + item, RATE
+
+def in_undefined_global(item):
+    global late
+    try:
+        return late + item
+    except NameError:
+        late = build()
+        return late + item
+
+def in_dict(item):
+    return memo.setdefault("model", build()) + item
+
+def in_class(item):
+    Scorer.instance = Scorer.instance or build()
+    return Scorer.instance + item
+
+def in_default(item, known=[]):
+    known += [] if known else [build()]
+    return known[0] + item
+
+@functools.cache
+def load():
+    return build()
+
+def in_cache(item):
+    return load() + item
+
+def to_row(item, default=MISSING):
+    return Row(build() + item), default is MISSING
+
+def weigh(weights, item):
+    return int(weights[0]) * in_global(item)[0]
+
+def from_initializer(item):
+    return int(TABLE[0]) + in_global(item)[0]
 """
-POOL_CALLS = ["pool.apply({}, [1])", "pool.map({}, range(5), 5)", "list(pool.imap({}, [3]))"]
-POOL_CALLS += [
-    "sorted(pool.map({}, [2] * 6, 1))",
-    "pool.apply_async(functools.partial({}, 0)).get()",
+POOL_FUNCTIONS = [
+    "in_global",
+    "in_undefined_global",
+    "in_dict",
+    "in_class",
+    "in_default",
+    "in_cache",
+    "to_row",
 ]
+POOL_FUNCTIONS += ["Scorer()", "Scorer(Mode.DOUBLE, [1]).score", "(lambda item: in_dict(item))"]
+POOL_FUNCTIONS += ["functools.partial(weigh, np.full(9000, len(results)))"]
+POOL_CHANGES = ["pass", "RATE += 1", "RATE = 1", "LARGE[0] += 1", "LARGE = LARGE + 1"]
+POOL_CHANGES += ["NAMES[0] += 1", "Scorer.bias += 1", "SETTINGS['offset'] += 1"]
+POOL_ITEMS = ["range(4)", "[Row(1), Row(2), 3]", "map(Row, range(3))"]
 
 
 def generate_pool_program(seed):
-    """Return the source of a program with state in the one worker of a pool."""
+    """Return a program with settings, caches and classes, for a pool or an executor.
+
+    Its caches depend only on the settings, so the rule of nodes determines its results.
+    """
     choose = random.Random(seed).choice
-    functions = ["draw", "remember", "increment", "read_all"]
-    calls = [choose(POOL_CALLS).format(choose(functions)) for _ in range(8)]
     options = choose(["", f"initializer=initialize, initargs=({choose(BOXES)},)"])
-    body = "\n    ".join(["results = []", *(f"results.append({call})" for call in calls)])
-    run = f"def run(pool):\n    {body}\n    return results\n"
-    return f"{POOL_DEFINITIONS}\nOPTIONS = dict({options})\n{run}"
+    functions = POOL_FUNCTIONS + ["from_initializer"] * bool(options)
+    functions, lines = [choose(functions) for _ in range(3)], []
+    for _ in range(10):
+        function, items = choose(functions), choose(POOL_ITEMS)
+        method = choose(["pool.map", "imap"])
+        mapped = f"list({method}({function}, {items}, chunksize={choose('123')}))"
+        call = choose([mapped, mapped, f"call({function}, {choose(['1', 'Row(2)'])})"])
+        lines += [choose(POOL_CHANGES), f"results.append(repr({call}))"]
+    body = "\n    ".join(lines)
+    return f"""{POOL_DEFINITIONS}
+OPTIONS = dict({options})
+def run(pool):
+    global RATE, LARGE
+    results, imap = [], getattr(pool, "imap", pool.map)
+    def call(function, item):
+        is_pool = hasattr(pool, "apply")
+        return pool.apply(function, [item]) if is_pool else pool.submit(function, item).result()
+    {body}
+    return results
+"""
 
 
 def run_program(source, create_executor, **settings):

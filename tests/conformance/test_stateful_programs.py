@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import calendar
 import random
-import subprocess
-import sys
 from functools import partial
 
 import pytest
 from campaigns import length
 from processes import TIMEOUT_S
 from runner_kinds import open_hosts_executor
-from stateful_programs import DEFINITIONS, generate_pool_program, generate_program, run_program
+from stateful_programs import generate_pool_program, generate_program, run_program
 
 import dsm_native as dsm
 
@@ -32,16 +30,23 @@ def test_hosts_executor_gives_the_local_results(name):
         compare(cluster, lambda source: run_program(source, pool.executor))
 
 
-def test_hosts_pool_keeps_state_as_the_standard_pool_does(name):
-    pytest.importorskip("distributed")
-    ending = "import multiprocessing as mp\nprint(run(mp.get_context('fork').Pool(1, **OPTIONS)))"
-    with open_hosts_executor(name, 1) as executor:
-        create = partial(dsm.scale.HostsPool, executor._client, cluster=name, nodes=1, linger=0)
-        for seed in random.sample(range(1 << 30), length(5, 200)):
+def compare_pools(create):
+    with dsm.Cluster(1) as cluster:
+        for seed in random.sample(range(1 << 30), length(10, 300)):
             source = generate_pool_program(seed)
-            words = [sys.executable, "-c", DEFINITIONS + source + ending]
-            expected = subprocess.check_output(words, text=True, timeout=TIMEOUT_S)
-            assert f"{run_program(source, create)}\n" == expected, f"seed {seed}:\n{source}"
+            expected = run_program(source, cluster.executor)
+            assert run_program(source, create) == expected, f"seed {seed}:\n{source}"
+
+
+def test_pool_gives_the_results_of_an_executor():
+    with dsm.Cluster(2) as cluster:
+        compare_pools(partial(dsm.Pool, cluster=cluster))
+
+
+def test_hosts_pool_gives_the_results_of_an_executor(name):
+    pytest.importorskip("distributed")
+    with open_hosts_executor(name, 1) as executor:
+        compare_pools(partial(dsm.scale.HostsPool, executor._client, cluster=name, linger=0))
 
 
 def test_nested_tasks_with_a_timeout_give_the_local_results():

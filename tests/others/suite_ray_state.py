@@ -12,13 +12,10 @@ from dask_hosts import end
 from processes import fresh_name
 from suite_ray import local_ray, ray
 
-pytest.register_assert_rewrite(
-    "test_pool_class_hooks", "test_pool_local_definitions", "test_pool_parts", "test_pool_state"
-)
-from test_pool_class_hooks import *  # noqa: E402, F403
-from test_pool_local_definitions import *  # noqa: E402, F403
-from test_pool_parts import *  # noqa: E402, F403
+sys.path.append(os.path.join(os.path.dirname(__file__), "../conformance"))
+pytest.register_assert_rewrite("test_pool_state")
 from test_pool_state import *  # noqa: E402, F403
+from test_stateful_programs import compare_pools  # noqa: E402
 
 pytestmark = pytest.mark.skipif(SAMPLED, reason="CI runs these tests on Dask")
 
@@ -33,3 +30,7 @@ def hosts():
     yield SimpleNamespace(client=ray, names=[name])
     ray.shutdown()
     end(name)
+
+
+def test_generated_programs_give_the_results_of_an_executor(create_pool):
+    compare_pools(create_pool)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import itertools
 import os
+import socket
 import time
 from functools import partial
+from unittest import mock
 
 import pytest
 from dask_hosts import LOOPBACK, end, start_host, start_scheduler
@@ -13,7 +15,7 @@ from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native import attached
-from dsm_native.scale import HostsPool, dask_attempts
+from dsm_native.scale import HostsExecutor, HostsPool, dask_attempts, host
 
 distributed = pytest.importorskip("distributed")
 
@@ -79,9 +81,7 @@ def test_retiring_worker_delivers_its_calls_without_a_retry(dask, create_pool, t
     assert sorted(map(int, (tmp_path / "starts").read_text().split())) == list(range(20))
 
 
-def test_single_calls_that_wait_for_a_node_survive_a_retirement(
-    dask, create_pool, tmp_path, monkeypatch
-):
+def test_single_calls_that_wait_for_a_node_survive_a_retirement(dask, create_pool, tmp_path):
     dask.new_spec["options"]["nthreads"] = 6
     dask.scale(1)
     with create_pool(retries=0) as pool:
@@ -89,11 +89,10 @@ def test_single_calls_that_wait_for_a_node_survive_a_retirement(
         eventually((tmp_path / "starts").exists, "the first call starts")
         results += [pool.apply_async(hold, [tmp_path, number]) for number in range(1, 6)]
         (worker,) = dask.workers.values()
-        eventually(lambda: len(worker.plugins["dsm_attempts"].attempts) == 6, "all calls arrive")
+        attempts = worker.plugins["dsm_attempts"].attempts
+        eventually(lambda: len(attempts) == 6, "all calls arrive")
         close_first_worker(dask, tmp_path)
-        polls = []
-        monkeypatch.setattr(dask_attempts.Attempt, "check", lambda _: polls.append(None))
-        eventually(lambda: len(polls) >= 18, "the attempts have seen that the worker closes")
+        eventually(lambda: len(attempts) == 1, "the worker hands the waiting calls over")
         (tmp_path / "open").touch()
         assert [result.get(TIMEOUT_S) for result in results] == list(range(6))
     assert sorted(map(int, (tmp_path / "starts").read_text().split())) == list(range(6))
@@ -124,22 +123,60 @@ def test_other_number_of_nodes_is_refused_with_remedies_that_work(dask, create_p
         assert pool.map(abs, [-1]) == [1]
 
 
-def test_jobs_that_share_a_cluster_cause_one_warning(tmp_path, caplog):
+def test_each_batch_job_on_a_host_has_its_own_cluster(tmp_path):
     def find_job(_):
-        return os.environ["SLURM_JOB_ID"]
-
-    def has_warned():
-        assert set(pool.map(find_job, range(2))) == {"1"}
-        return any("job '2'" in text and "DSM_HOST" in text for text in caplog.messages)
+        return os.environ["SLURM_JOB_ID"], dsm.current().name
 
     def enter_job():
         os.environ["SLURM_JOB_ID"] = "2"
 
-    with (
-        start_scheduler() as client,
-        start_host(client, tmp_path, SLURM_JOB_ID="1"),
-        HostsPool(client, nodes=1) as pool,
-    ):
-        assert not has_warned()
+    with start_scheduler() as client, start_host(client, tmp_path, SLURM_JOB_ID="1"):
+        with HostsPool(client, nodes=1) as pool:
+            assert pool.map(find_job, [0]) == [("1", "hosts.1")]
         client.run(enter_job)
-        assert has_warned()
+        with HostsPool(client, nodes=1, linger=0) as pool:
+            assert pool.map(find_job, [0]) == [("2", "hosts.2")]
+
+
+def test_retiring_worker_leaves_the_unstarted_calls_of_a_chunk_to_another(dask, name, tmp_path):
+    dask.scale(1)
+    with (
+        distributed.Client(dask, set_as_default=False) as client,
+        HostsExecutor(client, cluster=name, nodes=1, linger=0) as pool,
+        mock.patch.object(host, "Unfinished", wraps=dask_attempts.Unfinished) as unfinished,
+    ):
+        results = pool.map(partial(hold, tmp_path), range(6), chunksize=6)
+        eventually((tmp_path / "starts").exists, "the first call starts")
+        (worker,) = dask.workers.values()
+        (attempt,) = worker.plugins["dsm_attempts"].attempts.values()
+        with mock.patch.object(attempt, "is_leaving", wraps=attempt.is_leaving) as is_leaving:
+            close_first_worker(dask, tmp_path)
+            polls = is_leaving.call_count
+            eventually(lambda: is_leaving.call_count > polls + 1, "the attempt sees the closing")
+        (tmp_path / "open").touch()
+        assert (list(results), unfinished.call_args.args) == (list(range(6)), ({0: 0},))
+    assert (tmp_path / "starts").read_text().split() == [*"012345"]
+
+
+def test_worker_whose_address_has_a_host_name_runs_batches(dask, create_pool):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    dask.new_spec["options"].update(port=port, contact_address=f"tcp://localhost:{port}")
+    dask.scale(1)
+    with create_pool() as pool:
+        assert pool.map_async(abs, [-1, -2]).get(TIMEOUT_S) == [1, 2]
+
+
+def test_backlog_is_replaced_before_the_scheduler_fails_it(dask, create_pool):
+    dask.scheduler.no_workers_timeout = 3
+    dask.scale(1)
+    with create_pool() as pool:
+        results, seen = pool.imap(time.sleep, itertools.repeat(0.1)), set()
+
+        def is_replaced():
+            present = {task.key for task in dask.scheduler.unrunnable.copy()}
+            seen.update(present)
+            return present and len(seen) >= 3 * len(present)
+
+        eventually(is_replaced, "the placeholders are replaced")
+        assert next(results) is None

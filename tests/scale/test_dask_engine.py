@@ -53,7 +53,7 @@ def test_selecting_a_host_before_any_has_joined_is_refused(hosts, monkeypatch):
 
 def test_executor_continues_after_the_scheduler_has_lost_its_handlers(hosts):
     def restart(dask_scheduler):
-        del dask_scheduler.handlers["dsm_begin"], dask_scheduler.handlers["dsm_board"]
+        del dask_scheduler.handlers["dsm_attempts"], dask_scheduler.handlers["dsm_board"]
 
     with HostsExecutor(hosts.client, linger=0, nodes=1) as pool:
         assert pool.submit(abs, pool.broadcast(-1)).result() == 1

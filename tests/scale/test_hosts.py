@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import os
 import pickle
 import signal
@@ -19,7 +18,8 @@ from etcd_members import etcd
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.scale import HostsExecutor, engines
+from dsm_native.scale import HostsExecutor
+from dsm_native.scale.dask_attempts import install_attempts
 from dsm_native.scale.messages import Reply
 
 
@@ -80,7 +80,7 @@ def test_all_results_are_available_after_shutdown(idle):
     idle.chunk.add_done_callback(lambda _: over.wait(0.5))  # until `shutdown` returns, if it does
     with HostsExecutor(None) as pool:
         future = pool.submit(abs, 1)
-        threading.Thread(target=idle.chunk.set_result, args=(Reply([1], []),)).start()
+        threading.Thread(target=idle.chunk.set_result, args=(Reply([1]),)).start()
     over.set()
     assert future.result(20) == 1
     with pytest.raises(RuntimeError, match="after shutdown"):
@@ -125,14 +125,16 @@ def test_ctrl_c_ends_the_block(idle):
     assert future.cancelled()
 
 
-def test_long_call_is_reported_as_running(monkeypatch):
-    """This holds however many other calls have finished meanwhile."""
-    monkeypatch.setattr(engines, "COUNTS_MAX", 2)
-    scheduler = SimpleNamespace(handlers={}, tasks={"long": "runs"})
-    engines._install_start_counter(scheduler)
-    runs = ["long", *"abcdefg", "long", "a"]
-    counts = [asyncio.run(scheduler.handlers["dsm_begin"](run)) for run in runs]
-    assert counts[-2:] == [2, 1]
+def test_only_a_call_that_has_not_started_can_be_withdrawn():
+    async def run_steps():
+        scheduler = SimpleNamespace(handlers={}, tasks={}, workers={"worker": None})
+        install_attempts(scheduler)
+        serve = scheduler.handlers["dsm_attempts"]
+        assert (await serve("worker", "started"))["step"] == "start"
+        withdrawn = [(await serve(run=run))["withdrawn"] for run in ("started", "waiting")]
+        assert (withdrawn, (await serve("worker", "waiting"))["step"]) == ([False, True], "cancel")
+
+    asyncio.run(run_steps())
 
 
 def test_errors_come_with_their_trace(pool):
@@ -188,15 +190,6 @@ def test_hosts_get_the_initializer_as_it_was_when_the_executor_was_created(pool)
         assert prepared.submit(eval("lambda: ROWS", script)).result() == []
 
 
-def test_chunks_that_each_copy_the_state_of_the_callable_warn(pool, caplog, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.log._reported", {})
-    count = functools.partial(lambda seen, item: seen.append(item) or len(seen), [])
-    assert list(pool.map(count, range(2), chunksize=2)) == [1, 2]
-    assert "own copy" not in caplog.text
-    assert list(pool.map(count, range(4), chunksize=2)) == [1, 2, 1, 2]
-    assert "own copy" in caplog.text
-
-
 def test_each_executor_runs_its_initializer(hosts):
     def prepare(word):
         os.environ["PREPARED"] = word
@@ -220,18 +213,6 @@ def test_calls_and_results_carry_the_etcd_session(pool):
         shop["key"] = 1
         before = shop.session().token()
         assert pool.submit(change, shop.url).result() == (before, shop.session().token())
-
-
-def test_name_that_is_used_in_etcd_and_on_a_host_is_reported(pool, caplog):
-    with etcd(1) as members, dsm.open(f"{members.address}/names", host="unused") as shop:
-        shop.counter("early")
-        shop["key"] = 1
-        pool.submit(lambda: dsm.current().region("late").put(1, 1)).result()
-        assert "both in etcd" not in caplog.text
-        shop.region("late")
-        pool.submit(lambda: dsm.current().counter("early").add()).result()
-    assert "region 'late' exists both" in caplog.text
-    assert "counter 'early' exists both" in caplog.text
 
 
 def test_calls_read_instances_of_the_scripts_classes_from_etcd(pool, monkeypatch):
@@ -402,9 +383,10 @@ def test_a_call_that_kills_its_node(pool, tmp_path):
             os.kill(os.getpid(), signal.SIGKILL)
         return number
 
-    assert list(pool.map(work, range(10))) == list(range(10))
-    with pool.executor(retries=0) as once, pytest.raises(dsm.WorkerLostError):
-        once.submit(os.kill, 0, signal.SIGKILL).result()  # its own group of processes
+    with pool.executor(retries=1) as again:
+        assert list(again.map(work, range(10))) == list(range(10))
+    with pytest.raises(dsm.WorkerLostError):
+        pool.submit(os.kill, 0, signal.SIGKILL).result()  # its own group of processes
 
 
 @pytest.mark.parametrize("retries", [0, 1])
@@ -468,7 +450,7 @@ def test_a_large_function_outlives_the_host_that_had_it(pool, hosts, tmp_path):
         eventually((tmp_path / "go on").exists, "the test goes on", timeout_s=60)
         return table[at]
 
-    results = pool.map(work, [0])
+    results = pool.executor(retries=1).map(work, [0])
     eventually(lambda: os.listdir(tmp_path), "it has begun", timeout_s=60)
     hosts.kill(*os.listdir(tmp_path))
     (tmp_path / "go on").touch()

@@ -19,6 +19,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from cluster_pools import check_keywords_of_maps
 from dask_hosts import separate_hosts
 from processes import TIMEOUT_S, eventually
 
@@ -101,6 +102,11 @@ def test_both_pools_confine_an_error_to_its_chunk(any_pool):
         any_pool.imap(abs, [])
 
 
+@pytest.mark.parametrize("size", [None, 1, 3])
+def test_each_failure_takes_only_the_place_of_its_item(pool, size):
+    check_keywords_of_maps(pool, size)
+
+
 def test_wrong_arguments_name_the_right_call(hosts):
     with pytest.raises(dsm.UsageError, match=r"HostsPool\(Client"):
         HostsPool(8)
@@ -130,8 +136,8 @@ def test_report_counts_the_calls_of_its_pool_also_after_the_end(any_pool):
     assert "calls: 41" in str(report)
 
 
-def test_report_counts_killed_nodes_and_their_retries(pool):
-    with pytest.raises(dsm.WorkerLostError):
+def test_report_counts_killed_nodes_and_their_retries(create_pool):
+    with create_pool(retries=1) as pool, pytest.raises(dsm.WorkerLostError):
         pool.map(signal.raise_signal, [signal.SIGKILL])
     report = pool.report()
     assert (report.calls, report.retries) == (2, report.deaths - 1)
@@ -287,7 +293,7 @@ def test_slow_calls_after_quick_ones_spread_and_run_once(pool, tmp_path):
     assert len(list(tmp_path.glob("host*"))) == 2
 
 
-def test_crashing_call_in_a_batch_uses_only_its_own_attempts(pool, tmp_path):
+def test_crashing_call_in_a_batch_starts_once_and_fails_alone(pool, tmp_path):
     def work(number):
         if number == 2500:
             (tmp_path / os.urandom(8).hex()).touch()
@@ -297,7 +303,7 @@ def test_crashing_call_in_a_batch_uses_only_its_own_attempts(pool, tmp_path):
 
     expected = [*range(2500), dsm.WorkerLostError, *range(2501, 3000)]
     assert read_outcomes(pool.imap(work, range(3000))) == expected
-    assert len(os.listdir(tmp_path)) == 2
+    assert len(os.listdir(tmp_path)) == 1
 
 
 def test_task_timeout_covers_one_call_of_a_chunk(create_pool):
@@ -327,7 +333,7 @@ def test_terminate_frees_the_hosts_and_spares_the_calls_of_other_pools(create_po
         assert (spared.get(TIMEOUT_S), other.report().deaths) == ("spared", 0)
 
 
-def test_stream_survives_a_killed_host(pool, hosts, tmp_path):
+def test_stream_with_retries_survives_a_killed_host(create_pool, hosts, tmp_path, caplog):
     victim, reached, killed = hosts.names[0], tmp_path / "reached", tmp_path / "killed"
 
     def work(number):
@@ -336,6 +342,7 @@ def test_stream_survives_a_killed_host(pool, hosts, tmp_path):
             time.sleep(0.01)
         return -number
 
+    pool = create_pool(retries=1)
     results, read = pool.imap(work, itertools.count()), []
 
     def is_reached():
@@ -348,4 +355,6 @@ def test_stream_survives_a_killed_host(pool, hosts, tmp_path):
     hosts.kill(victim)
     killed.touch()
     read += itertools.islice(results, 600_000)  # more than was under way
+    pool.terminate()
     assert read == list(range(0, -len(read), -1))
+    assert "lost, so its calls" in caplog.text

@@ -1,4 +1,4 @@
-"""A node is one worker of a `HostsPool`: its state persists, and unchanged data is sent once."""
+"""A call of a `HostsPool` has the rule of nodes. Unchanged functions and data stay on the hosts."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native.scale import HostsPool
+from dsm_native.scale.value_store import RECENT_MAX
 
 SCRIPT = """
 import abc, dataclasses, enum, functools, logging, os, typing, weakref
@@ -111,39 +112,70 @@ def script():
     return module
 
 
-def test_global_that_a_call_sets_persists_until_the_script_changes_it(pool, script):
-    token = pool.apply(script.predict)[0]
+def test_large_function_keeps_its_model_until_a_global_changes(pool, script):
+    tokens = set()
     for script.STEP in range(3):
-        expected = token, 220_000, script.STEP
-        assert {pool.apply(script.predict), *pool.map(script.predict, range(9))} == {expected}
-        assert list(pool.imap(script.read_model, range(4), 2)) == [token] * 4
-    script.model = "new"
-    assert pool.apply(script.read_model) == "new"
+        results = {pool.apply(script.predict), *pool.map(script.predict, range(9))}
+        pool.apply(script.find_king)
+        ((token, *rest),) = results | {*pool.imap(script.predict, range(4), 2)}
+        assert rest == [220_000, script.STEP]
+        tokens.add(token)
+    assert len(tokens) == 3
     assert len({pool.apply(script.get_token) for _ in range(3)}) == 1
+
+
+def test_function_keeps_its_model_while_its_bound_arguments_change(pool, script):
+    assert len({pool.apply(partial(script.predict, np.full(9000, at))) for at in range(4)}) == 1
+
+
+def test_pools_have_separate_globals(pool, create_pool, script):
+    with create_pool() as other:
+        assert pool.apply(script.predict) != other.apply(script.predict)
+
+
+def test_callable_shares_its_objects_with_its_globals(pool, script):
+    assert pool.apply(script.find_king) == (True, True, 200_000)
+    assert pool.apply(partial(script.find_king, script.MISSING)) == (True, True, 200_000)
+    assert pool.map(script.Linear.describe, [script.Linear()] * 2) == [True] * 2
+    assert pool.map(lambda it: it, [script.Piece()]) == [script.Piece()]
+
+
+def test_each_chunk_has_its_own_copy_of_a_closure_within_a_callable(pool):
+    def count(_):
+        seen.append(None)
+        return len(seen)
+
+    seen = []
+    assert pool.map(partial(lambda calls, item: calls[0](item), [count]), range(4), 2) == [1, 2] * 2
+
+
+def test_equal_arrays_of_a_function_stay_apart(pool):
+    first, second = np.zeros(9000), np.zeros(9000)
+    assert pool.apply(lambda: (first.fill(1), second.sum())[1]) == 0
+
+
+def test_training_loop_leaves_only_recent_weights_on_the_host(pool):
+    def count_parcels():
+        links = map(os.path.realpath, Path("/proc/self/fd").iterdir())
+        return sum("dsm-parcel" in link for link in links)
+
+    for step in range(60):
+        weights = [np.full(5000, step + layer / 8) for layer in range(8)]
+        assert pool.map(partial(lambda it, at: it[at][0], weights), [0]) == [step]
+    eventually(lambda: pool.apply(count_parcels) <= RECENT_MAX, "the host frees the weights")
+
+
+def test_global_that_another_host_cannot_write_to_is_refused(pool, script, tmp_path):
+    script.DATA = np.memmap(tmp_path / "data", "f8", "w+", shape=3)
+    with pytest.raises(dsm.UsageError, match="(?s)another host.*'DATA'"):
+        pool.map(script.predict, [0])
+    script.DATA = np.memmap(tmp_path / "data", "f8", "r")
+    assert pool.apply(script.predict)[1] == 20_003
 
 
 def test_queued_calls_see_the_globals_of_their_submission(pool, script):
     results = [pool.apply_async(script.predict) for script.STEP in range(8)]
     assert [result.get()[2] for result in results] == list(range(8))
-
-
-def test_pools_have_separate_globals_and_class_attributes(pool, create_pool, script):
-    with create_pool() as other:
-        assert pool.apply(script.predict) != other.apply(script.predict)
-        assert [one.apply(script.Model())[0] for one in (pool, other) * 2] == [1, 1, 2, 2]
-    script.Model.rate = 10
-    assert pool.apply(script.Model())[0] == 30
-
-
-def test_objects_keep_their_identity_across_calls(pool, script):
-    assert pool.apply(script.count_cells) == 2
-    for _ in range(2):
-        assert pool.apply(script.find_king) == (True, True, 200_000)
-        script.BOARD.append(None)
-    assert pool.apply(eval("lambda it=MISSING: it is MISSING", vars(script)))
-    for _ in range(2):
-        assert pool.map(script.Linear.describe, [script.Linear()] * 2) == [True] * 2
-    assert pool.map(lambda it: it, [script.Piece()]) == [script.Piece()]
 
 
 def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, script, tmp_path):
@@ -159,7 +191,7 @@ def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, scr
 @pytest.mark.parametrize("end", ["terminate", "del"])
 def test_loop_of_pools_leaves_no_state_of_earlier_ones(pool, create_pool, script, end):
     def list_states():
-        return set(sys.modules["dsm_native.scale.node_state"]._states)
+        return set(sys.modules["dsm_native.scale.pool_state"]._states)
 
     token, keys = pool.apply(script.predict), []
     for _ in range(12):
@@ -181,6 +213,7 @@ def test_forked_child_that_drops_a_pool_leaves_its_state_alone(hosts):
     program = f"""
 import gc, os, distributed
 from dsm_native.scale import HostsPool
+from dsm_native.scale.value_store import RECENT_MAX
 def create():
     client = distributed.Client({hosts.client.scheduler.address!r}, set_as_default=False)
     return HostsPool(client, cluster={hosts.names[0]!r}, nodes=1, linger=0)
@@ -219,7 +252,7 @@ def test_loop_of_pools_retains_few_of_their_models(create_pool):
 
 def test_function_that_an_initializer_installs_outlasts_the_pool(pool, create_pool, script):
     def count_states():
-        return len(sys.modules["dsm_native.scale.node_state"]._states)
+        return len(sys.modules["dsm_native.scale.pool_state"]._states)
 
     with create_pool(script.add_filter) as earlier:
         earlier.apply(int)
@@ -227,7 +260,7 @@ def test_function_that_an_initializer_installs_outlasts_the_pool(pool, create_po
     assert pool.apply(eval("lambda: logging.getLogger('filtered').filter(True)", vars(script)))
 
 
-def test_input_that_creates_classes_and_namespaces_does_not_enlarge_the_pool(pool):
+def test_input_may_create_classes_and_namespaces(pool):
     def create_item(number):
         row = collections.namedtuple("Row", "number")(number)
         return row, eval("lambda: offset", {"offset": number})
@@ -235,7 +268,7 @@ def test_input_that_creates_classes_and_namespaces_does_not_enlarge_the_pool(poo
     items = map(create_item, range(150))
     results = pool.imap(lambda item: item[0]._replace(number=item[0].number + item[1]()), items)
     assert [row.number for row in results] == list(range(0, 300, 2))
-    assert len(pool._session.open()[1].entries) < 300
+    assert pool.report().bytes_sent < 150 * 20_000
 
 
 def test_unchanged_data_is_sent_once(pool, script):
@@ -264,11 +297,14 @@ def test_classes_that_a_loop_defines_are_not_retained(pool):
     def create_task(number):
         return type("Task", (), {"number": number, "__call__": lambda self: self.number})()
 
+    def count_retained():
+        return len([*sys.modules["dsm_native.scale.pool_state"]._states.values()][-1]._values)
+
     first = create_task(-1)
     for _ in range(2):
         assert pool.apply(first) == -1
         assert [pool.apply(create_task(number)) for number in range(12)] == list(range(12))
-    assert len({token for token, _ in pool._session.open()[1].entries}) <= 9
+    assert pool.apply(count_retained) < 8
 
 
 def test_global_that_a_host_cannot_unpickle_fails_only_its_calls(pool, script):
@@ -296,6 +332,7 @@ def test_errors_name_the_host_the_function_and_the_item(create_pool):
         with pytest.raises(ZeroDivisionError) as raised:
             pool.map(work, [1, 0])
         cause = "".join(traceback.format_exception(raised.value.__cause__))
+        assert raised.value.__notes__ == ["raised for item 1 of the map, counted from 0"]
         assert (host in cause, cause.count("File "), "in work" in cause) == (True, 1, True)
         text = rf"(?s){host}.*SIGSEGV.* running \S*work on item 7\n.*raise_signal"
         with pytest.raises(dsm.WorkerLostError, match=text):

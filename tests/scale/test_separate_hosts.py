@@ -69,13 +69,7 @@ def test_example_survives_the_loss_of_a_host_and_of_the_leader(client, tmp_path)
     assert lines == ["24 jobs in 25 attempts", "every label is right: True"]
 
 
-def test_late_host_shares_one_copy_and_reports_local_handles(client, name, tmp_path, caplog):
-    def count_warnings(kind):
-        return sum(f"({kind}) of cluster {name!r}" in text for text in caplog.messages)
-
-    def wait_with(_handle):
-        eventually((tmp_path / "open").exists, "the warning has arrived", timeout_s=120)
-
+def test_late_host_shares_one_copy_and_refuses_local_handles(client, name, tmp_path):
     with dsm.open(name, nodes=1) as here, HostsExecutor(client, cluster=name, nodes=1) as pool:
         model, counter = pool.broadcast(np.ones(100_000)), here.counter("done")
         with start_host(client, tmp_path, workers=2), contextlib.ExitStack() as stack:
@@ -88,15 +82,10 @@ def test_late_host_shares_one_copy_and_reports_local_handles(client, name, tmp_p
             found = pool.submit(subprocess.run, listing, capture_output=True, text=True).result()
             assert set(found.stdout.split()) == {inode}
 
-            assert sorted(pool.map(lambda _: counter.add(), range(3))) == [1, 2, 3]
-            eventually(lambda: count_warnings("Counter"), "one of the threads has logged")
-            assert (counter.get(), count_warnings("Counter")) == (0, 1)
-            pool.submit(lambda: dsm.current().lock("theirs")).result()
-            assert count_warnings("Lock") == 1
-            waiting = pool.submit(wait_with, here.queue("jobs"))
-            eventually(lambda: count_warnings("Queue"), "a running call warns", timeout_s=90)
-            (tmp_path / "open").touch()
-            waiting.result()
+            with pytest.raises(dsm.UsageError, match=rf"\(Counter\) of cluster {name!r}"):
+                list(pool.map(lambda _: counter.add(), range(3)))
+            with pytest.raises(dsm.UsageError, match=r"\(Lock\).*etcd"):
+                pool.submit(lambda: dsm.current().lock("theirs")).result()
 
 
 def test_every_kind_of_local_handle_is_recognized(name):
