@@ -10,7 +10,9 @@ import builtins
 import copyreg
 import importlib
 import io
+import linecache
 import marshal
+import os
 import sys
 import weakref
 from collections.abc import Callable
@@ -120,15 +122,9 @@ class Reducer:
         closure = tuple(self._stand_ins.setdefault(id(one), _Call(_create_cell)) for one in cells)
         attributes = {name: getattr(function, name) for name in _ATTRIBUTES} | vars(function)
         submodules = _list_submodules([*values.values(), *contents.values()], list_names(code))
-        state = used, values, contents, attributes, submodules
-        return (
-            _create_function,
-            (marshal.dumps(code), new_globals, closure),
-            state,
-            None,
-            None,
-            _fill,
-        )
+        state = used, values, contents, attributes, submodules, _find_cell_source(code.co_filename)
+        arguments = marshal.dumps(code), new_globals, closure
+        return _create_function, arguments, state, None, None, _fill
 
     def _list_omitted(self) -> set[_Key]:
         """Return the globals that the workers have and the function does not carry."""
@@ -181,6 +177,12 @@ def _read(cell: CellType) -> list[Any]:
         return [cell.cell_contents]
     except ValueError:  # the variable is not assigned yet
         return []
+
+
+def _find_cell_source(path: str) -> Any:
+    """Return the entry of `linecache` for a notebook's cell, which tracebacks need, or None."""
+    entry: Any = linecache.cache.get(path, ())
+    return entry if len(entry) == 4 and entry[1] is None and not os.path.exists(path) else None
 
 
 def _list_submodules(values: list[Any], names: set[str]) -> list[ModuleType]:
@@ -244,7 +246,9 @@ def _create_function(code: bytes, namespace: dict[str, Any], closure: Any) -> Fu
 
 
 def _fill(function: Any, state: tuple[Any, ...]) -> None:
-    used, values, contents, attributes, _ = state
+    used, values, contents, attributes, _, source = state
+    if source is not None:
+        linecache.cache[function.__code__.co_filename] = source
     copy = function.__globals__
     own_names = initialized.get(name_module(copy), (None, ()))[1]
     copy.update({name: value for name, value in values.items() if name not in own_names})
