@@ -81,7 +81,6 @@ if TYPE_CHECKING:
     from dsm_native import mp as mp
     from dsm_native import scale as scale
     from dsm_native import stores
-    from dsm_native._base.stale_segments import clean
     from dsm_native._frozen.api import freeze, thaw
     from dsm_native._frozen.files import open_frozen, save_frozen
     from dsm_native._native.cluster.ring import HashRing
@@ -101,6 +100,7 @@ if TYPE_CHECKING:
     from dsm_native.checkpoints.filling import FillReport
     from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
     from dsm_native.cluster.cluster import Cluster, attach, current
+    from dsm_native.cluster.expiry import clean
     from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
     from dsm_native.cluster.restore import VerifyReport, restore, verify
     from dsm_native.dashboard.server import Dashboard as Dashboard
@@ -272,9 +272,9 @@ __all__ = [
 # The module of each name, which is imported at first use. An empty one stands for the subpackage of
 # that name. The modules that are marked True are imported together.
 _EXPORTS = (
-    ("_base.stale_segments", True, "clean"),
     ("_native.parsing", True, "AnyPath Count Duration Size"),
     ("cluster.cluster", True, "Cluster attach current"),
+    ("cluster.expiry", True, "clean"),
     ("cluster.opening", True, "open"),
     ("health.subscription", True, "Subscription"),
     ("regions.region", True, "Region"),

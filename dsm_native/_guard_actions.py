@@ -7,13 +7,17 @@ standard error on to syslog.
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import sys
 from collections.abc import Callable
 
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._lifetime import rules
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear
-from dsm_native.checkpoints.schedule import end_as_visitor, save_as_visitor
+from dsm_native.checkpoints.schedule import save_as_visitor
+from dsm_native.cluster.expiry import end_as_guard, end_if_expired
 
 
 def _save_within(name: str, seconds: str) -> None:
@@ -29,14 +33,22 @@ def _save_all(*names: str) -> None:
             saving.callback(save_as_visitor, name)
 
 
+def _remove(name: str, inode: str) -> None:
+    """Remove an unused cluster, unless the name has passed to a later one."""
+    with contextlib.suppress(FileNotFoundError):
+        if os.stat(f"{FOLDER}/{control_of(name)}").st_ino == int(inode):
+            clear(name)
+
+
 _ACTIONS: dict[str, Callable[..., object]] = {
     "serve": lambda name: Handle.attach(name, VISITOR),  # this completes a change of user
     "save": save_as_visitor,
     "save-overdue": lambda name, saved_at: save_as_visitor(name, int(saved_at)),
     "save-all": _save_all,
     "save-within": _save_within,
-    "end": lambda name, inode: end_as_visitor(name, int(inode)),
-    "remove": clear,
+    "end": lambda name, inode: end_as_guard(name, int(inode)),
+    "expire": lambda name: end_if_expired(name, rules.EXPIRY),
+    "remove": _remove,
     "remove-expired": lambda name: clear(name, expired=True),
 }
 

@@ -192,8 +192,7 @@ dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm
   dsm_config_shm config;
   configure(&config, options);
   /* Since an opener failed to attach, another may have created the cluster, written and left. */
-  dsm_status status =
-      dsm_cluster_clear(config.name, options->ownerless ? DSM_CLEAR_EXPIRED : DSM_CLEAR_UNUSED);
+  dsm_status status = dsm_cluster_clear(config.name, DSM_CLEAR_EXPIRED);
   if (status == DSM_EXISTS)
     dsm_fail(&call, status, "another process is using a segment of that name", -1, -1, 0, 0);
   if (status == DSM_OK || status == DSM_NO_CLUSTER)

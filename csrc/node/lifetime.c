@@ -9,6 +9,12 @@
 #define ENDS_SALT 0x454E4453ull
 #define RELEASE_POLL_US 1000u
 #define RELEASE_POLLS 500u
+/* The fields "held" and "used_at" of dsm_native/_lifetime/header.py. */
+#define HELD_OFFSET 2000u
+#define USED_AT_OFFSET 2016u
+#define USE_INTERVAL_MS 250u
+
+_Static_assert(sizeof(dsm_control_shm) <= HELD_OFFSET, "the words follow the control header");
 
 static uint64_t now_ms(void) {
   return dsm_os_monotonic_ns() / 1000000u;
@@ -55,8 +61,23 @@ void dsm_lifetime_begin(dsm_cluster *cluster, bool alone) {
   cluster->keeps = true;
 }
 
-static bool has_schedule(const dsm_space *space) {
-  return dsm_load_relaxed_u64(&dsm_space_control(space)->schedule) != 0;
+static dsm_atomic_u64 *find_word(const dsm_space *space, size_t offset) {
+  return (dsm_atomic_u64 *)(void *)dsm_space_control(space) + offset / sizeof(dsm_atomic_u64);
+}
+
+void dsm_lifetime_record_use(const dsm_cluster *cluster) {
+  dsm_atomic_u64 *used_at = find_word(&cluster->space, USED_AT_OFFSET);
+  uint64_t now = now_ms();
+  if (cluster->keeps && now - dsm_load_relaxed_u64(used_at) > USE_INTERVAL_MS)
+    dsm_store_relaxed_u64(used_at, now);
+}
+
+static bool may_be_held(const dsm_space *space) {
+  return dsm_load_relaxed_u64(find_word(space, HELD_OFFSET)) != 0;
+}
+
+static bool may_be_unsaved(const dsm_space *space) {
+  return dsm_load_relaxed_u64(&dsm_space_control(space)->schedule) != 0 || may_be_held(space);
 }
 
 static void end(dsm_cluster *cluster) {
@@ -107,7 +128,7 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
   bool is_last = ends && dsm_cluster_running(cluster) && dsm_file_lock_as_last(&space->control);
   if (is_last) {
     uint64_t next_end = next_end_ms(space, linger);
-    if (next_end <= now_ms() && !has_schedule(space))
+    if (next_end <= now_ms() && !may_be_unsaved(space))
       end(cluster);
     else
       note_end(space, next_end);
@@ -144,7 +165,10 @@ void dsm_lifetime_await_release(const dsm_cluster *cluster) {
 }
 
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
-  return dsm_lifetime_owner_ended(cluster) && !dsm_lifetime_hand_over(cluster);
+  if (!dsm_lifetime_owner_ended(cluster)) return false;
+  if (!may_be_held(&cluster->space)) return !dsm_lifetime_hand_over(cluster);
+  disown(&cluster->space);
+  return false;
 }
 
 bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {
@@ -156,9 +180,8 @@ bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {
 static bool due(const dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   uint64_t linger = dsm_lifetime_linger_ms(space), ends = ends_ms(space), now = now_ms();
-  bool longer = linger > DSM_ABANDONED_MS;
-  if (ends == 0) note_end(space, now + (longer ? linger : DSM_ABANDONED_MS));
-  return ends != 0 && now >= ends && !has_schedule(space);
+  if (ends == 0) note_end(space, ends = now + linger);
+  return now >= ends && !may_be_unsaved(space);
 }
 
 bool dsm_lifetime_over(const dsm_cluster *cluster) {

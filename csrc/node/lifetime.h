@@ -10,12 +10,13 @@
  *
  *   I  an owner that closes its cluster ends it. If the owner is killed or exits without closing,
  *      the cluster becomes ownerless and stays alive for the processes that keep it
- *   I  if all processes are killed at once, none records an end time. The first to notice allows
- *      DSM_ABANDONED_MS for another to attach. Attaching clears the end time
+ *   I  if all processes are killed at once, none records an end time. The first to notice starts
+ *      the linger time. Attaching clears the end time
  *   I  a process that leaves because its settings were refused withdraws first. If all processes
  *      since the cluster was resumed have withdrawn, the end time from before applies again
- *   I  the core cannot save, so it never ends an ownerless cluster that has a checkpoint schedule.
- *      It only records the end time, and dsm_native/_lifetime/rules.py decides
+ *   I  the core cannot save, so it never ends an ownerless cluster that has a checkpoint schedule
+ *      or may be held by its data. It only records the end time, and dsm_native/_lifetime/rules.py
+ *      decides. A cluster that may be held also outlives a killed owner
  *   I  if a value cannot be read or queried, the choice that preserves the data is assumed
  *
  * Any process may be killed anywhere. Its file lock is released, and each value that it was
@@ -26,8 +27,6 @@
 
 #include "cluster.h"
 
-#define DSM_ABANDONED_MS 60000u
-
 /* The creator calls this before other processes can see the cluster. */
 void dsm_lifetime_init(const dsm_space *space, uint64_t linger_ms);
 /* How long the cluster stays after all users have left, or a DSM_LINGER_* value. */
@@ -37,6 +36,8 @@ uint64_t dsm_lifetime_linger_ms(const dsm_space *space);
  * *alone if no other process keeps it alive. Other processes then wait until dsm_lifetime_begin. */
 dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone);
 void dsm_lifetime_begin(dsm_cluster *cluster, bool alone);
+/* A client calls this periodically. If all processes are killed, it dates their end. */
+void dsm_lifetime_record_use(const dsm_cluster *cluster);
 /* Stops counting as a user. Call it at most once, before leaving, and never after a fork. */
 void dsm_lifetime_withdraw(const dsm_cluster *cluster);
 /* Stops keeping the cluster alive. The last process to leave ends the cluster. */
@@ -47,7 +48,7 @@ bool dsm_lifetime_owner_ended(const dsm_cluster *cluster);
 /* Waits up to half a second for a dead owner's file lock, which the kernel can release late. It
  * precedes dsm_lifetime_orphaned, except in a process that attaches, which is a successor. */
 void dsm_lifetime_await_release(const dsm_cluster *cluster);
-/* True if the owner has exited and no other process keeps the cluster alive. */
+/* True if the owner has exited and neither another process nor data keeps the cluster alive. */
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster);
 /* For an owner that leaves without stopping the cluster. True if another process keeps it alive. */
 bool dsm_lifetime_hand_over(const dsm_cluster *cluster);

@@ -30,6 +30,14 @@ def warn(message: str, *arguments: object, once: object = None) -> None:
     logging.getLogger("dsm_native").warning(message, *arguments, stacklevel=2)
 
 
+def log_error(message: str, *arguments: object) -> None:
+    """Log an error that cannot be raised, because the process is exiting."""
+    with importing:
+        import logging
+
+    logging.getLogger("dsm_native").error(message, *arguments, stacklevel=2)
+
+
 def inform(message: str, *arguments: object) -> None:
     """Log at the level INFO. No handler can exist before the program has imported `logging`."""
     if hasattr(logging := sys.modules.get("logging"), "getLogger") and logging is not None:

@@ -15,14 +15,15 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import posix
 import re
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable, Iterator
 
-from dsm_native._base.log import warn
-from dsm_native._base.unit import is_locked
+from dsm_native._base.threads import sleep
+from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
 from dsm_native._lifetime import header, rules
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import find_user
@@ -35,6 +36,7 @@ from dsm_native._native.cluster.members import (
 )
 
 FOLDER = "/dev/shm"
+POLL_S = 0.002
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 # Few programs use these two patterns, so they are not compiled during the import.
 NODE = r"(?P<control>dsm-\d+-.+)-n\d+(-next)?"  # or its handover file, see releases.py
@@ -85,31 +87,44 @@ def _clusters(found: list[str]) -> list[str]:
     return [name for name in names if NAME.fullmatch(name)]
 
 
-def clean() -> list[str]:
-    """Remove the segments of all clusters that have no attached process.
+def list_clusters() -> list[str]:
+    """Return the names of all of this user's clusters."""
+    return _clusters(segments())
 
-    This includes lingering clusters, with their data.
 
-    Returns:
-        The names of the removed segments.
+def is_used(control: int) -> bool:
+    """Return whether a cluster has an owner or a client, which may be the caller."""
+    # Unlike F_OFD_GETLK, this command also reports the lock of the descriptor itself.
+    lock = file_lock(control, fcntl.F_GETLK, fcntl.F_WRLCK, header.KEEPING)
+    return lock == fcntl.F_RDLCK or header.has_owner(control)
 
-    Raises:
-        SystemCallError: If a segment cannot be checked.
-    """
-    return _clean(expired=False)
+
+@contextlib.contextmanager
+def excluding_clients(control: int, wait_s: float) -> Iterator[bool]:
+    """Keep clients from attaching. Yield False instead if the cluster is in use or stays locked."""
+    deadline = time.monotonic() + wait_s
+    while not is_used(control):
+        try:
+            file_lock(control, F_OFD_SETLK, fcntl.F_WRLCK, header.KEEPING)
+        except (BlockingIOError, PermissionError):
+            if time.monotonic() >= deadline:
+                break
+            sleep(POLL_S)
+            continue
+        try:
+            yield True
+        finally:  # a forked child shares the descriptor
+            file_lock(control, F_OFD_SETLK, fcntl.F_UNLCK, header.KEEPING)
+        return
+    yield False
 
 
 def clean_expired() -> list[str]:
     """Remove stale segments, except those of ownerless clusters that may still be reopened."""
-    return _clean(expired=True)
-
-
-def _clean(expired: bool) -> list[str]:
     found = segments()
-    names = _clusters(found)
-    if expired:  # `clear` would spare these too, but it locks their files
-        names = [name for name in names if not (other_layout(name) and detached(name))]
-    cleared = [name for name in names if (clear_expired(name) if expired else _discard(name))]
+    # `clear` would spare those of another layout too, but it locks their files.
+    names = [name for name in _clusters(found) if not (other_layout(name) and detached(name))]
+    cleared = list(filter(clear_expired, names))
     removed = [segment for segment in found if belongs(segment, cleared)]
     for segment in removed:  # `clear` cannot find the arrays of another layout
         if re.fullmatch(ARRAY, segment) and not is_retained(segment):
@@ -136,6 +151,7 @@ def _may_sweep_saved(name: str) -> bool:
         return (
             header.read(control, "layout_version") == LAYOUT_VERSION
             and header.read(control, "schedule") != 0
+            and not header.read(control, "held")
             and header.read_seconds(control, "linger") <= header.LINGER_MAX_S
             and 0 < header.read_seconds(control, "ends") <= time.monotonic()
             and not is_locked(control, header.GUARDED)
@@ -152,21 +168,6 @@ def read_state(name: str) -> str:
         if (is_own or header.read_directory(control)) and header.is_unsaved(control):
             return rules.UNSAVED
     return rules.SAVED
-
-
-def report_discarded(name: str) -> None:
-    """Log that a cluster with a schedule was removed on request."""
-    warn("cluster %r was removed on request, and its final checkpoint was skipped", name)
-
-
-def _discard(name: str) -> bool:
-    state = rules.SAVED
-    with contextlib.suppress(OSError):  # `clear` reports it
-        state = read_state(name)
-    is_removed = rules.decide(rules.DISCARD, state) == rules.REMOVE and clear(name)
-    if is_removed and state != rules.SAVED:
-        report_discarded(name)
-    return is_removed
 
 
 def is_retained(segment: str) -> bool:
@@ -212,13 +213,13 @@ def measure_files(name: str) -> dict[str, int]:
     return sizes
 
 
-def preview_clean() -> list[str]:
-    """Return the segments and notifiers that `clean` would remove now."""
+def list_unused_files() -> list[str]:
+    """Return the segments and notifiers that no process has open."""
     return ownerless() + [name for name in _semaphores() if _unused(name)]
 
 
 def ownerless() -> list[str]:
-    """Return the segments that `clean` would remove."""
+    """Return the segments that no process has open."""
     return [name for name in segments() if _unused(name)]
 
 

@@ -24,6 +24,9 @@ FIELDS = {
     "next_group": (456, 8),
     "saved_at": (912, 8),
     "saved_visits": (920, 8),
+    # These follow the struct. checkpoints/latest.py has the next bytes.
+    "held": (2000, 8),
+    "used_at": (2016, 8),
 }
 CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")
 DETACHED, STATE_STOPPING = 0x58E1934D, 0x74C70E9B
@@ -32,8 +35,6 @@ SLOTS_OFFSET, SLOTS_MAX = 4096, 1289
 SLOT = struct.Struct("III4xQ104x")
 # The rest of the header's page: a checksum and the schedule's directory, padded with zeros.
 DIRECTORY_OFFSET, DIRECTORY_BYTES_MAX = 2048, 2040
-# The last opener's job, and when a client was last seen. checkpoints/latest.py has the next bytes.
-LAST_JOB_OFFSET, LAST_USE_OFFSET = 2008, 2016
 LINGER_MAX_S = 1e9  # more than thirty years counts as forever
 _SEALED_BITS = 44
 
@@ -74,17 +75,18 @@ def write_directory(descriptor: int, directory: str) -> bool:
     return fits
 
 
-def write_last_use(descriptor: int, now: float, job: bytes | None = None) -> None:
-    """Record the monotonic time at which the cluster has a client, and optionally its batch job."""
-    os.pwrite(descriptor, int(now * 1000).to_bytes(8, "little"), LAST_USE_OFFSET)
-    if job is not None:
-        os.pwrite(descriptor, _checksum(job), LAST_JOB_OFFSET)
+def record_use(descriptor: int, now: float) -> None:
+    """Record a monotonic time at which the cluster has a client."""
+    write(descriptor, "used_at", int(now * 1000))
 
 
-def read_last_use(descriptor: int, job: bytes) -> tuple[float, bool]:
-    """Return that time or 0, and whether the recorded job is this one."""
-    milliseconds = int.from_bytes(os.pread(descriptor, 8, LAST_USE_OFFSET), "little")
-    return milliseconds / 1000, os.pread(descriptor, 8, LAST_JOB_OFFSET) == _checksum(job)
+def mark_held(descriptor: int) -> None:
+    """Have the cluster's data checked before it ends (cluster/expiry.py), for the rest of its life.
+
+    Call this before any write that only the cluster has: to a write-back cache, or of a detached
+    task.
+    """
+    write(descriptor, "held", 1)
 
 
 def read_request(descriptor: int) -> tuple[int, int]:

@@ -4,7 +4,7 @@
 it. In a path, `()` stands for an instance. The tests check that each name exists, and run the
 fallbacks. This module imports no optional package that the program has not imported itself.
 
-These patches need no private name: `os._exit` in a client, the pickler and resource tracker of
+These patches need no private name: `os._exit`, the pickler and resource tracker of
 `multiprocessing` on a node, and glibc's thresholds.
 
 Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself, and
@@ -33,12 +33,14 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from dsm_native._lifetime import proc
+
 if TYPE_CHECKING:
     from types import FrameType
 
 SYMBOLS = {
     "atexit:_run_exitfuncs": "A worker runs exit handlers last.",
-    "threading:_shutdown": "Forked workers join threads last, and caches save without pools.",
+    "threading:_shutdown": "Forked workers join threads last.",
     "threading:_register_atexit": "Executors finish their tasks in an ordinary exit handler.",
     "threading:Event()._cond._lock": "A helper thread notifies the callers of `futures.wait`.",
     "threading:Condition()._waiters": "A wait for futures does not lift the pace of results.",
@@ -199,37 +201,48 @@ def call_before_threads_are_joined(callback: Callable[[], object]) -> None:
 
 
 def call_before_thread_pools_stop(callback: Callable[[], object]) -> None:
-    """Call `callback` first at exit, whenever `concurrent.futures` has registered its handlers."""
-    join = find("threading:_shutdown")
-
-    def call_and_join() -> None:
-        try:
-            callback()
-        finally:
-            join()
-
-    if join is not None:
-        vars(sys.modules["threading"])["_shutdown"] = call_and_join
+    """Register an exit handler that runs before that of `ThreadPoolExecutor`."""
+    with contextlib.suppress(RuntimeError):  # the caller has outlived the main thread
+        import concurrent.futures.thread  # noqa: F401 - the handlers run in reverse order
+    call_before_threads_are_joined(callback)
 
 
 def call_before_immediate_exit(callback: Callable[[], object]) -> None:
     """Replace `os._exit` with a function that calls `callback` first.
 
-    Forked workers, such as those of RQ and Celery, leave through it. Only their parent learns the
-    exit status, so the other processes of a cluster could not distinguish that from a kill.
+    A true result turns the status 0 into 1. Use this only to protect unsaved data.
     """
     original = os._exit
 
     def _exit(status: int) -> NoReturn:
         status = operator.index(status)  # an invalid call must raise and change nothing
         try:
-            callback()
+            if callback() and status % 256 == 0:
+                status = 1
         finally:
             original(status)
 
     _exit.__module__, _exit.__qualname__ = "os", "_exit"  # so that it is pickled by that name
     _exit.__doc__ = original.__doc__
     os._exit = _exit
+
+
+def call_before_forked_exit(callback: Callable[[], object]) -> None:
+    """Apply `call_before_immediate_exit` in this process if it is a fork, or else in its forks.
+
+    Forked workers, such as those of RQ and Celery, leave through it. Only their parent learns the
+    exit status, so the other processes of a cluster could not distinguish that from a kill.
+    """
+    pending = [callback]
+
+    def patch() -> None:
+        if pending:  # a later fork inherits the replacement
+            call_before_immediate_exit(pending.pop())
+
+    os.register_at_fork(after_in_child=patch)
+    with contextlib.suppress(OSError):
+        if proc.Stat("self").is_forked:
+            patch()
 
 
 def list_log_handlers() -> list[Any]:

@@ -3,7 +3,8 @@
 An owned cluster ends with its owner unless another process keeps it alive (csrc/node/lifetime.h).
 The owner therefore starts this program, which inherits a lock that keeps the cluster alive and
 sleeps until the owner exits. Only then does it import the package, unpickle the backing store, save
-and leave. An owner that closes the cluster saves by itself and kills the program.
+and leave. An owner that closes the cluster saves by itself and kills the program. Without
+the program, unsaved values hold the cluster until another process opens the cache.
 
 Its arguments are the descriptor of that lock, the owner's pid, its pidfd or -1, the descriptor of
 the pickle, and the names of the cluster and the cache.
@@ -43,7 +44,7 @@ def main(
     with importlib.import_module("dsm_native").attach(cluster_name) as cluster:
         os.close(int(file_lock))  # so that the cluster stops when this process leaves
         with open(int(settings), "rb") as file:
-            # Closing saves the dirty entries, and warns about failures.
+            # Closing saves the dirty entries, and raises if that fails.
             cluster.cache(name, **pickle.load(file))
 
 

@@ -14,13 +14,13 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import warnings
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from dsm_native import attached
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import HandleSlot
+from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import Entry
 from dsm_native._native.cluster.handle import Handle
@@ -28,7 +28,7 @@ from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.upstream import call_before_thread_pools_stop
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import FAILURES
-from dsm_native.cache.draining import FLUSH_S, note_opening, serve_request
+from dsm_native.cache.draining import FLUSH_S, REFUSALS, serve_request
 from dsm_native.cache.maintenance import PAUSE_S
 from dsm_native.cache.settings import CacheSettings
 from dsm_native.cache.storage import NO_VALUE, Storage
@@ -41,6 +41,7 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
+from dsm_native.nodes.lifetimes import ensure_guard
 from dsm_native.nodes.standby import start_standby
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.region import Key, Value
@@ -74,10 +75,13 @@ class WriteBackCache(Cache[Key, Value]):
         self._failures = cached_region(handle, FAILURES + name)
         self._saving = Lock(handle, FAILURES + name, False)
         self._writes_back = True
+        self._opener_pid = os.getpid()
         super().__init__(handle, name, settings, storage)
         self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
         _caches[id(self)] = self
-        note_opening(handle, name)
+        header.mark_held(handle.descriptor)
+        if header.has_owner(handle.descriptor):
+            ensure_guard(handle, starts=True)  # it ends the cluster if the owner is killed
         if handle.owner and not handle.detached:
             self._ensure_standby()
 
@@ -209,26 +213,20 @@ class WriteBackCache(Cache[Key, Value]):
     # ---- process exit ----------------------------------------------------------------------------
 
     def _ensure_standby(self) -> None:
-        """Start a process that saves if the cluster's owner is killed, or warn that none can."""
+        """Start a process that saves if the cluster's owner is killed.
+
+        Without one, the unsaved values hold the cluster until a process opens the cache.
+        """
         if _standbys.peek(self._handle, self.name) or isinstance(self._settings.store, dict):
             return
         from dsm_native.shipping.global_generators import allowing_copies
         from dsm_native.shipping.pickling import pickled
 
         program = os.path.join(os.path.dirname(__file__), "standby.py")
-        try:
+        with contextlib.suppress(Exception):  # from pickling the user's objects, or from the kernel
             with allowing_copies():
                 settings = pickled(self._settings._asdict())
             standby = start_standby(self._handle, program, settings, self.name)
-        except Exception as error:  # from pickling the user's objects, or from the kernel
-            need = "a new process" if isinstance(error, OSError) else "a picklable backing store"
-            warnings.warn(
-                f"cache {self.name!r}: if this process is killed, no process saves the values that "
-                f"are not written back yet ({error}); that takes {need}, or write='through'",
-                RuntimeWarning,
-                stacklevel=6,
-            )
-        else:
             _standbys.set(self._handle, standby, self.name)
 
     def _suspend(self) -> None:
@@ -256,16 +254,16 @@ class WriteBackCache(Cache[Key, Value]):
         return not inherited and not self._handle.closed and bool(self._dirty_count())
 
     def _save_last(self) -> None:
-        if self._must_save_last() and (unsaved := self.flush(FLUSH_S)):
-            key, problem = next(iter(unsaved.items()))
-            warnings.warn(
-                f"cache {self.name!r}: {len(unsaved)} values were not saved to its backing store, "
-                "such as "
-                f"{key!r}: {problem}; the next process that uses the cache saves them, if the "
-                f"cluster still exists",
-                RuntimeWarning,
-                stacklevel=2,
-            )
+        """Flush, and record a refusal by the backing store. The cluster reports it."""
+        REFUSALS.pop(self._handle, self.name)
+        if self._must_save_last():
+            unsaved = self.flush(FLUSH_S)
+            if os.getppid() == self._opener_pid:  # the parent has the cache too, and retries
+                return
+            for key, problem in unsaved.items():
+                if problem != Failure().error:  # or another process has just written it
+                    REFUSALS.set(self._handle, f"{key!r}: {problem}", self.name)
+                    break
 
 
 _caches: weakref.WeakValueDictionary[int, WriteBackCache[Any, Any]] = weakref.WeakValueDictionary()

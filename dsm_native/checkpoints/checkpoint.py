@@ -4,8 +4,8 @@ A checkpoint holds every object with its version, and every array, as of the sna
 (csrc/checkpoint/snapshot_point.h). It includes each write that returned before the call, and no
 write that started after the call returned. It includes a transaction completely or not at all.
 
-Synchronization primitives and internal regions are omitted, except for caches. A cluster with
-`data_dir` also saves its counters, atomic arrays, queues and detached tasks (everything.py).
+Counters, atomic arrays, queues (everything.py), caches and detached tasks are saved too. Other
+synchronization primitives and internal regions are omitted.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from dsm_native.checkpoints.arrays import ArraysSaver, SavedArray, are_arrays_un
 from dsm_native.checkpoints.everything import COUNTS, ImageSaver, Summary, matches_summary
 from dsm_native.checkpoints.frames import BEGIN, END, GENS, REGIONS, FrameWriter
 from dsm_native.checkpoints.losses import describe_losses, find_losses
-from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.sizing import review_need
 from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
 from dsm_native.regions.consensus_transaction import DECISIONS, held
@@ -73,10 +72,9 @@ class Before:
     file: int
     generations: bytes
     arrays: dict[str, SavedArray]
-    summary: Summary  # empty without `data_dir`
+    summary: Summary  # empty before format 3
 
 
-FORMAT = 2  # without `data_dir`, so that earlier releases can still read the files
 REGIONS_PER_FRAME = 300  # fits even with the longest names
 POINT_TRIES = 20  # snapshot points that may coincide with a repair
 
@@ -125,7 +123,7 @@ def _select_settings(nodes: int, table: list[dict[str, Any]]) -> object:
 
 
 def is_unchanged(handle: Handle, cut: Cut, saved: Before, is_final: bool) -> bool:
-    """Return whether a cluster with `data_dir` still equals a checkpoint. Nothing is paused."""
+    """Return whether a cluster still equals a checkpoint. Nothing is paused."""
     catch_up(handle)
     words = (memoryview(data).cast("Q") for data in (saved.generations, saved.summary[COUNTS]))
     if not cut.are_stripes_unchanged(*words) or not are_arrays_unchanged(handle, saved.arrays):
@@ -201,12 +199,10 @@ def _open_between_transactions(
     return opened
 
 
-def _build_header(
-    handle: Handle, cut: Cut, before: Before | None, number: int, has_everything: bool
-) -> dict[str, Any]:
+def _build_header(handle: Handle, cut: Cut, before: Before | None, number: int) -> dict[str, Any]:
     cluster, seed = cut.identity
     return {
-        "format": frames.FORMAT if has_everything else FORMAT,
+        "format": frames.FORMAT,
         "cluster": f"{cluster:016x}",
         "seed": f"{seed:016x}",
         "name": handle.name,
@@ -230,14 +226,13 @@ def write_checkpoint(
     before: Before | None,
     number: int,
     threaded: bool,
-    history: History | None,
+    history: History,
     is_final: bool = False,
     extents: Extents | None = None,
 ) -> tuple[int, int, CheckpointReport]:
     """Write the frames of one file. The caller starts and ends the snapshot.
 
-    A `history` is passed exactly if the cluster has `data_dir`. With `extents`, the file can also
-    be the base of another process's small delta.
+    With `extents`, the file can also be the base of another process's small delta.
 
     Returns:
         The file's identity, the offset of its state frames, and the report without `seconds`.
@@ -245,19 +240,18 @@ def write_checkpoint(
     writer = FrameWriter(write, threaded)
     lost = find_losses(handle)
     try:
-        header = _build_header(handle, cut, before, number, history is not None)
+        header = _build_header(handle, cut, before, number)
         writer.add_text(BEGIN, header)
         arrays = ArraysSaver(handle, before.arrays if before else {})
         catch_up(handle)  # do most of this before array writers are paused
         base = before.summary if before else {}
-        image = ImageSaver(handle, cut, base, history, extents, is_final) if history else None
+        image = ImageSaver(handle, cut, base, history, extents, is_final)
         arrays.open(cut, writer, partial(set_point, handle, cut, before))
         table = region_table(handle)
         for start in range(0, len(table), REGIONS_PER_FRAME):
             writer.add_text(REGIONS, table[start : start + REGIONS_PER_FRAME])
         arrays.write_rest(writer)
-        if image:
-            image.write_image(writer)
+        image.write_image(writer)
         writer.walk(cut)
         state_offset = writer.offset
         arrays.write_state(writer)
@@ -270,8 +264,7 @@ def write_checkpoint(
             "arrays": arrays.totals[0],
             **describe_losses(lost, find_losses(handle)),
         }
-        if image:
-            end |= image.write_summary(writer, _select_settings(header["nodes"], table))
+        end |= image.write_summary(writer, _select_settings(header["nodes"], table))
         writer.add_text(END, end)
         writer.finish()
         report = CheckpointReport(
@@ -327,7 +320,7 @@ def stream_checkpoint(handle: Handle, file: Any, timeout: float | None) -> Check
     cut = Cut(handle)
     cut.begin(timeout)
     try:
-        history = History(handle.stripes) if saves_everything(handle) else None
+        history = History(handle.stripes)
         write = partial(write_to_stream, file)
         _, _, report = write_checkpoint(handle, cut, write, None, 0, False, history)
     finally:

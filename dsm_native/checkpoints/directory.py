@@ -10,7 +10,7 @@ the two newest manifests are retained. If both are based on one full checkpoint,
 with another base is retained too. All other files are removed after the commit.
 
 A delta may be based on any file of the chain, and then replaces those after it. That keeps the
-chain short without a full checkpoint. It applies with `data_dir`, and to the checkpoint of an exit.
+chain short without a full checkpoint.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ from dsm_native._native.parsing import is_path, parse_path
 from dsm_native.checkpoints import frames
 from dsm_native.checkpoints.arrays import SavedArray
 from dsm_native.checkpoints.checkpoint import (
-    FORMAT,
     Before,
     CheckpointReport,
     is_unchanged,
@@ -60,7 +59,6 @@ from dsm_native.checkpoints.frames import (
     check_format,
 )
 from dsm_native.checkpoints.latest import Latest, is_schedule_directory, write_latest
-from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
 GENERATIONS = 2
@@ -99,10 +97,9 @@ _histories: HandleSlot[tuple[History, set[ChainFile]]] = HandleSlot()
 _writers = PerProcess(set[int])  # the threads that are inside `writing`
 
 
-def encode_manifest(manifest: Manifest, has_everything: bool = False) -> bytes:
+def encode_manifest(manifest: Manifest) -> bytes:
     """Encode a manifest as one line of JSON and one line with its hash."""
-    number = frames.FORMAT if has_everything else FORMAT
-    body = json.dumps({"format": number} | asdict(manifest)).encode()
+    body = json.dumps({"format": frames.FORMAT} | asdict(manifest)).encode()
     return body + b"\n" + f"{hash64(body):016x}\n".encode()
 
 
@@ -210,13 +207,10 @@ def _unlock(descriptor: int) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
-def find_lock_failure(path: str) -> str | None:
-    """Return the cause and the remedy if a claimed directory cannot be locked by any process."""
-    try:
-        with open(os.path.join(path, "lock"), "r+b", 0) as file, _trying_lock(path, file.fileno()):
-            return None
-    except OSError as error:
-        return error.strerror if error.errno in _NO_LOCKS else None
+def check_locks(path: str) -> None:
+    """Raise OSError, with the remedy, if a claimed directory cannot be locked by any process."""
+    with open(os.path.join(path, "lock"), "r+b", 0) as file, _trying_lock(path, file.fileno()):
+        pass
 
 
 @contextlib.contextmanager
@@ -347,14 +341,12 @@ def _find_chain(handle: Handle, cut: Cut, path: str) -> tuple[ChainFile, ...]:
     return ()
 
 
-def _read_base(
-    path: str, files: tuple[ChainFile, ...], stripes: int, has_everything: bool
-) -> Before | None:
+def _read_base(path: str, files: tuple[ChainFile, ...], stripes: int) -> Before | None:
     """Return the state of a chain's last file, or None if no delta can be based on it."""
     with contextlib.suppress(CorruptError, OSError):
         before = read_state(path, files[-1]) if files else None
         if before and len(before.generations) == 8 * stripes:
-            return before if is_valid_summary(before.summary, stripes) == has_everything else None
+            return before if is_valid_summary(before.summary, stripes) else None
     return None
 
 
@@ -391,9 +383,8 @@ def _is_full_due(files: tuple[ChainFile, ...]) -> bool:
 
 
 def is_current(handle: Handle, cut: Cut, path: str, is_final: bool = False) -> bool:
-    """Inside `writing`, return whether a cluster with `data_dir` equals its newest checkpoint."""
-    files = _find_chain(handle, cut, path) if saves_everything(handle) else ()
-    saved = _read_base(path, files, handle.stripes, True)
+    """Inside `writing`, return whether the cluster equals its newest checkpoint."""
+    saved = _read_base(path, _find_chain(handle, cut, path), handle.stripes)
     return saved is not None and is_unchanged(handle, cut, saved, is_final)
 
 
@@ -406,10 +397,10 @@ def write_synced(descriptor: int, data: bytes) -> None:
         os.close(descriptor)
 
 
-def commit(path: str, manifest: Manifest, has_everything: bool, user: int = 0) -> None:
+def commit(path: str, manifest: Manifest, user: int = 0) -> None:
     """Write the manifest of a checkpoint whose files are on the disk."""
     final = os.path.join(path, f"{manifest.number:08d}.json")
-    data = encode_manifest(manifest, has_everything)
+    data = encode_manifest(manifest)
     write_synced(create_file(final + ".new", user), data)
     os.rename(final + ".new", final)
     sync_directory(path)
@@ -507,22 +498,17 @@ def write_generation(
     """
     _refuse_newer_format(path)
     cluster = f"{cut.identity[0]:016x}"
-    has_everything = saves_everything(handle)
     history, own = _histories.pop(handle) or (None, set())
-    files = () if full else _find_chain(handle, cut, path)
-    if has_everything or is_final:  # short-lived processes may take many in a row
-        files = _choose_base(files)
-    before = (
-        None if _is_full_due(files) else _read_base(path, files, handle.stripes, has_everything)
-    )
+    files = () if full else _choose_base(_find_chain(handle, cut, path))
+    before = None if _is_full_due(files) else _read_base(path, files, handle.stripes)
     files = files if before else ()
-    if has_everything and not (files and files[-1] in own):
+    if history is None or not (files and files[-1] in own):
         history, own = History(handle.stripes), set()
     number = 1 + max([number for number, _ in manifests(path)], default=0)
     name = f"{number:08d}.{'delta' if before else 'full'}"
     file = CheckpointFile(os.path.join(path, name), user)
     try:
-        with _opening_extents(path, files if history else (), handle.stripes) as extents:
+        with _opening_extents(path, files, handle.stripes) as extents:
             written, state_offset, report = write_checkpoint(
                 handle, cut, file.write, before, number, True, history, is_final, extents
             )
@@ -538,9 +524,8 @@ def write_generation(
     sync_directory(path)
     entry = ChainFile(name, report.bytes, f"{written:016x}", state_offset)
     manifest = Manifest(number, cluster, handle.stripes, (*files, entry))
-    commit(path, manifest, has_everything, user)
+    commit(path, manifest, user)
     if is_schedule_directory(handle.descriptor, path):
         write_latest(handle.descriptor, Latest(number, written, time.monotonic()))
-    if history is not None:
-        _histories.set(handle, (history, own.intersection(files) | {entry}))
+    _histories.set(handle, (history, own.intersection(files) | {entry}))
     return manifest, report

@@ -1,4 +1,4 @@
-"""Writes and restores what the checkpoints of a cluster with `data_dir` hold beyond others.
+"""Writes and restores the data of a checkpoint that is neither in a region nor in an array.
 
 Counters, atomic arrays and queues form an image (csrc/sync/sync_image.h). A file has the chunks of
 its tables that differ from the base's, and the queue items that were put since. Its summary lets

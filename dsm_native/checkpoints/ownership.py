@@ -1,8 +1,9 @@
 """A directory from which a cluster restores belongs to one cluster name and one user.
 
 The name is the first line of the file `lock`, and the user is that file's owner. A cluster of
-another name saves to `clusters/NAME` in the directory instead. Root may stand in for the user while
-that user has no such cluster, because a server can start as root and drop its privileges later.
+another name is refused, unless an earlier release has saved it to `clusters/NAME` in the directory.
+Root may stand in for the user while that user has no such cluster, because a server can start as
+root and drop its privileges later.
 """
 
 from __future__ import annotations
@@ -80,12 +81,12 @@ def claim(name: str, path: str, is_data_dir: bool) -> None:
             file.write(f"{normalize_name(name)}\n".encode())
 
 
-def choose_directory(name: str, path: str, restores: bool, is_data_dir: bool = False) -> str:
+def choose_directory(name: str, path: str, restores: bool) -> str:
     """Return the directory for the checkpoints of a cluster that has requested `path`.
 
     Raises:
         UsageError: If root would get a second cluster beside that of the directory's user, or if
-            a data directory belongs to another name.
+            the directory belongs to another name.
     """
     owner = read_claim(path) or (read_writer(path) if restores else "")
     if owner in ("", normalize_name(name)):
@@ -95,31 +96,13 @@ def choose_directory(name: str, path: str, restores: bool, is_data_dir: bool = F
                 f"cluster would not see this process's writes; run it with `sudo -u '#{user}'`"
             )
         return path
-    if is_data_dir:
-        raise UsageError(
-            f"cannot open cluster {name!r}: {path} belongs to cluster {owner!r}; move it "
-            f"elsewhere, and run `dsm restore DIR {name}` to use its data under the new name"
-        )
-    chosen = os.path.join(path, GUESTS, normalize_name(name) or "anon")
-    warn(
-        "%s belongs to cluster %r, so cluster %r is saved to %s; give each cluster its own "
-        "checkpoint_path",
-        path, owner, name, chosen, once=chosen,
-    )  # fmt: skip
-    return chosen
-
-
-def choose_source(requested: str, chosen: str) -> str:
-    """Return the directory to restore from. A renamed cluster continues from the newest data."""
-    if (
-        chosen == requested
-        or os.path.exists(chosen)
-        and set(os.listdir(chosen)) - {"lock", "channels"}
-    ):
-        return chosen
-    folder = os.path.dirname(chosen)
-    guests = [entry.path for entry in os.scandir(folder)] if os.path.isdir(folder) else []
-    return max([requested, *guests], key=lambda one: read_newest(one).get("taken_at", 0))
+    former = os.path.join(path, GUESTS, normalize_name(name))
+    if normalize_name(name) and read_newest(former):
+        return former
+    raise UsageError(
+        f"cannot open cluster {name!r}: {path} belongs to cluster {owner!r}; give each cluster its "
+        f"own directory, and run `dsm restore DIR {name}` to use that data under the new name"
+    )
 
 
 def is_superseded(handle: Handle, path: str) -> bool:

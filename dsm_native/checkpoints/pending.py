@@ -135,15 +135,6 @@ def find_pending(path: str) -> str | None:
     return None
 
 
-def claim_warning(path: str) -> bool:
-    """Return whether a directory has pending checkpoints that no earlier call has found."""
-    if not (pending := find_pending(path)) or os.path.exists(mark := f"{pending}/reported"):
-        return False
-    with contextlib.suppress(OSError):  # the warning is then repeated
-        os.close(os.open(mark, os.O_CREAT | os.O_EXCL, 0o644))
-    return True
-
-
 def identify_base(path: str) -> int:
     """Return the file that counts as the source of a cluster with the pending writes, or 0."""
     base, names = _read_base(path)

@@ -14,14 +14,13 @@ only to its original directory or to a complete copy, and fills an empty one by 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import shutil
 from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
 from dsm_native._base.log import warn
-from dsm_native._base.unit import file_lock
+from dsm_native._base.stale_segments import is_used
 from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut
@@ -47,13 +46,6 @@ from dsm_native.exceptions import CorruptError
 from dsm_native.sync.channel_numbers import describe_log
 
 _DRAFT = "checkpoint.new"  # the subdirectory in which `fill_empty` writes
-
-
-def is_used(descriptor: int) -> bool:
-    """Return whether the cluster has an owner or a client, which may be the caller."""
-    # Unlike F_OFD_GETLK, this command also reports the lock of the descriptor itself.
-    lock = file_lock(descriptor, fcntl.F_GETLK, fcntl.F_WRLCK, header.KEEPING)
-    return lock == fcntl.F_RDLCK or header.has_owner(descriptor)
 
 
 def read_cluster(descriptor: int) -> str:

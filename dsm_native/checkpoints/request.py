@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import os
 from typing import Any, NamedTuple
 
-from dsm_native._base.log import warn
 from dsm_native._base.validation import check_name, check_saving
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import parse_path
-from dsm_native.checkpoints import copies, occupancy, ownership, schedule
-from dsm_native.checkpoints.directory import find_lock_failure, locked
+from dsm_native.checkpoints import occupancy, ownership, schedule
+from dsm_native.checkpoints.directory import check_locks, locked
 from dsm_native.checkpoints.listing import is_empty
-from dsm_native.checkpoints.scope import mark_saving_everything, saves_everything
+from dsm_native.checkpoints.scope import mark_data_dir
 from dsm_native.checkpoints.set_aside import (
     find_strays,
     has_unrestored,
@@ -42,8 +40,8 @@ class SavingRequest(NamedTuple):
     is_data_dir: bool = False
 
     def choose_directory(self) -> str:
-        """Return `path`, or its substitute if `path` belongs to another cluster."""
-        return ownership.choose_directory(self.name, self.path, self.restores, self.is_data_dir)
+        """Return `path`, or the substitute to which an earlier release has saved the cluster."""
+        return ownership.choose_directory(self.name, self.path, self.restores)
 
     def choose_source(self, chosen: str) -> str:
         """Return the directory to restore from, given the result of `choose_directory`.
@@ -51,7 +49,7 @@ class SavingRequest(NamedTuple):
         `data_dir=DIR` and `checkpoint_path=DIR` name different directories. If the chosen one is
         empty, a service that has changed from one setting to the other gets its earlier data.
         """
-        path, name = ownership.choose_source(self.path, chosen), ownership.normalize_name(self.name)
+        path, name = chosen, ownership.normalize_name(self.name)
         if name and is_empty(path):
             parent = os.path.dirname(self.path)
             former = [parent, os.path.join(parent, ownership.GUESTS, name)]
@@ -63,43 +61,32 @@ class SavingRequest(NamedTuple):
     def check(self, handle: Handle) -> None:
         """Raise UsageError if a running cluster cannot be saved as requested."""
         path = self.choose_directory()
-        lacks_data = self._lacks_data(handle, path)
         stored = schedule.read_schedule(handle)
         if stored and not schedule.is_same_directory(stored[1], path):
-            if self.is_data_dir or saves_everything(handle) or lacks_data:
-                raise UsageError(
-                    f"cannot open cluster {self.name!r} with the directory {path}: it is running "
-                    f"with {stored[1]}; pass the same setting or none, or run "
-                    f"`dsm stop {self.name}` first"
-                )
-        elif self.is_data_dir and lacks_data:
             raise UsageError(
-                f"cannot open cluster {self.name!r} with data_dir: it was created without that "
+                f"cannot open cluster {self.name!r} with the directory {path}: it is running "
+                f"with {stored[1]}; pass the same setting or none, or run "
+                f"`dsm stop {self.name}` first"
+            )
+        if self._lacks_data(handle, path):
+            setting = "data_dir" if self.is_data_dir else "restore=True"
+            raise UsageError(
+                f"cannot open cluster {self.name!r} with {setting}: it was created without that "
                 f"setting, so it lacks the data in {path}; run `dsm stop {self.name}`, and pass "
-                "data_dir to every open() and adapter that can come first"
+                f"{setting} to every open() and adapter that can come first"
             )
 
     def _lacks_data(self, handle: Handle, path: str) -> bool:
         is_new = self.restores and not schedule.restores_from(handle, path)
         if not is_new or not has_unrestored(handle, source := self.choose_source(path)):
             return False
-        stored = schedule.read_schedule(handle)
-        if not stored or schedule.is_same_directory(stored[1], path):
-            return not is_from_same_data(handle, source)  # as after `dsm restore` of a backup
-        return not copies.is_inherited(handle, path, stored[1])
+        return not is_from_same_data(handle, source)  # as after `dsm restore` of a backup
 
     def join(self, handle: Handle) -> str:
         """Apply the settings to a running cluster, and return the directory."""
         self.check(handle)
         path = self.choose_directory()
-        if self._lacks_data(handle, path):
-            warn(
-                "cluster %r was not restored from %s, because it was created without "
-                "restore=True; pass the same checkpoint settings to every open() and adapter",
-                self.name, path,
-            )  # fmt: skip
         self.store(handle, path)
-        _check_locks(self.name, path)
         with contextlib.suppress(LockTimeoutError, OSError):  # each checkpoint tries again
             if self.restores and find_strays(path):
                 with locked(path, time.monotonic() + handle.lock_timeout):
@@ -110,23 +97,16 @@ class SavingRequest(NamedTuple):
     def store(self, handle: Handle, path: str) -> None:
         """Claim the chosen directory, and record the settings in the cluster."""
         is_new = self.restores and not schedule.restores_from(handle, path)
-        if is_new:
+        if is_new or not schedule.has_schedule(handle):
             self._claim(path)
         self.occupy(handle, path)
         if self.restores:
             IS_RESTORER.set(handle, True)
         first = schedule.store_schedule(handle, (self.interval, path), self.restores)
         if not schedule.is_same_directory(first, path):
-            self.check(handle)  # another opener may have won just now
-            if self.restores:
-                schedule.add_directory(handle, path)
-                warn(
-                    "cluster %r is already saved to %s, so %s only gets copies until the cluster "
-                    "ends; pass the same checkpoint_path to every open() and adapter",
-                    self.name, first, path, once=(first, path),
-                )  # fmt: skip
-        elif self.is_data_dir:
-            mark_saving_everything(handle)
+            self.check(handle)  # another opener has won just now, so this raises
+        if self.is_data_dir:
+            mark_data_dir(handle)
 
     def occupy(self, handle: Handle, path: str) -> None:
         """Keep other containers out of a data directory, or raise UsageError if one is using it."""
@@ -134,17 +114,14 @@ class SavingRequest(NamedTuple):
             occupancy.occupy(handle, path)
 
     def _claim(self, path: str) -> None:
+        """Create the directory, or raise OSError if no checkpoint can ever be written to it."""
         try:
-            ownership.claim(self.name, path, self.is_data_dir)
-        except OSError as error:  # each checkpoint reports it too
-            if self.is_data_dir and error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            ownership.claim(self.name if self.restores else "", path, self.is_data_dir)
+            check_locks(path)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # space may become free
+                error.add_note(f"cannot open cluster {self.name!r}: it could never be saved")
                 raise
-
-
-@functools.lru_cache  # a process checks and warns once
-def _check_locks(name: str, path: str) -> None:
-    if failure := find_lock_failure(path):
-        warn("cluster %r will not be saved, because %s", name, failure)
 
 
 def parse_request(

@@ -15,8 +15,6 @@ import fcntl
 import os
 from typing import Any
 
-from dsm_native._base.ending import release_workers
-from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import sleep
 from dsm_native._base.unit import F_OFD_SETLK, F_OFD_SETLKW, SCHEDULING, file_lock, is_locked
@@ -31,12 +29,11 @@ from dsm_native.exceptions import (
     CorruptError,
     DSMError,
     NoReplicasAvailableError,
-    VersionConflictError,
+    SystemCallError,
 )
 
 _REGION = OWN_REGIONS + "schedule"
 _SCHEDULE = "checkpoints"  # the interval and the first directory
-_COPIES = "copies"  # the other directories that openers have passed with `restore=True`
 IN_FLIGHT_S = 0.1  # for writes that started before a stop to take their locks
 # The processes that were alive when this handle stopped the cluster, for the checkpoint after it.
 STOPPED_PIDS: HandleSlot[set[int]] = HandleSlot()
@@ -77,17 +74,15 @@ def is_same_directory(one: str, other: str) -> bool:
     return one == other or os.path.realpath(one) == os.path.realpath(other)
 
 
+def is_restored(handle: Handle) -> bool:
+    """Return whether an opener has passed `data_dir` or `restore=True`."""
+    return _read(handle, _SCHEDULE) is not None
+
+
 def restores_from(handle: Handle, path: str) -> bool:
-    """Return whether an opener has passed this directory with `restore=True`."""
-    if (stored := read_schedule(handle)) and is_same_directory(stored[1], path):
-        return _read(handle, _SCHEDULE) is not None
-    return path in (_read(handle, _COPIES) or ())
-
-
-def list_directories(handle: Handle) -> list[str]:
-    """Return the directories that get the scheduled checkpoints."""
+    """Return whether an opener has passed one of those settings with this directory."""
     stored = read_schedule(handle)
-    return [stored[1], *(_read(handle, _COPIES) or ())] if stored else []
+    return stored is not None and is_same_directory(stored[1], path) and is_restored(handle)
 
 
 def has_other_clients(handle: Handle) -> bool:
@@ -124,15 +119,6 @@ def store_schedule(handle: Handle, schedule: tuple[float, str], restores: bool) 
     return path
 
 
-def add_directory(handle: Handle, path: str) -> None:
-    """Have every scheduled checkpoint written to a further directory."""
-    from dsm_native.regions.hidden import versioned
-
-    while path not in (found := versioned(_open_region(handle), _COPIES, ()))[0]:
-        with contextlib.suppress(VersionConflictError):
-            _open_region(handle).put(_COPIES, (*found[0], path), if_version=found[1])
-
-
 def record_checkpoint(handle: Handle, taken_at: float) -> None:
     """Record the Unix time at which the directory was last known to be up to date."""
     header.write(handle.descriptor, "saved_at", int(taken_at * 1000))
@@ -153,7 +139,7 @@ def describe_schedule(handle: Handle) -> dict[str, Any] | None:
 
 
 def save_if_scheduled(handle: Handle, path: str | None = None, *, final: bool = True) -> None:
-    """Write a checkpoint to the directories of the schedule. A failed copy is only logged.
+    """Write a checkpoint to the schedule's directory.
 
     Args:
         path: The schedule's directory, if the caller knows it.
@@ -161,7 +147,6 @@ def save_if_scheduled(handle: Handle, path: str | None = None, *, final: bool = 
     """
     if path is None and not has_schedule(handle):
         return
-    from dsm_native.checkpoints.copies import record_copies
     from dsm_native.checkpoints.timer import save
 
     if not (path := path or (read_schedule(handle) or (0, ""))[1]):
@@ -170,33 +155,33 @@ def save_if_scheduled(handle: Handle, path: str | None = None, *, final: bool = 
             f"cannot save cluster {handle.name!r}: the record of its directory is lost; open it "
             "with its checkpoint settings"
         )
-    failure, started_at = None, time.time()
-    try:
-        save(handle, path, final=final, restores=restores_from(handle, path))
-        record_checkpoint(handle, started_at)
-    except (DSMError, OSError) as error:
-        failure = error
-    saved = [path] if failure is None else []
-    for copy in (copies := _read(handle, _COPIES) or ()):
-        try:
-            save(handle, copy, final=final)
-            saved.append(copy)
-        except (DSMError, OSError) as error:
-            once = None if final else (copy, type(error))
-            warn("cannot save cluster %r to %s: %s", handle.name, copy, error, once=once)
-    if copies:
-        record_copies(handle, saved)
-    if failure is not None:
-        raise failure
+    started_at = time.time()
+    save(handle, path, final=final, restores=restores_from(handle, path))
+    record_checkpoint(handle, started_at)
 
 
 def save_after_stop(handle: Handle) -> None:
     """Save the last writes of a stopped cluster. `Handle.retain` must precede the stop."""
+    if not has_schedule(handle):
+        return
     sleep(IN_FLIGHT_S)
     try:
         save_if_scheduled(handle)
     except (DSMError, OSError) as error:
-        warn("cluster %r may have lost writes during its stop: %s", handle.name, error)
+        raise describe_failure(
+            handle.name, error, "the writes that other processes made during its stop are lost"
+        ) from error
+
+
+def describe_failure(name: str, cause: BaseException, consequence: str) -> DSMError:
+    """Return the error for a failed final checkpoint. It is an OSError if the cause is one."""
+    message = (
+        f"the final checkpoint of cluster {name!r} failed: "
+        f"{str(cause) or type(cause).__name__}; {consequence}"
+    )
+    if isinstance(cause, OSError) and cause.errno:
+        return SystemCallError(cause.errno, message)
+    return DSMError(message)
 
 
 def save_if_finished(handle: Handle) -> None:
@@ -229,16 +214,3 @@ def save_as_visitor(name: str, saved_at: int | None = None) -> None:
         visits = count_finished_visits(handle)
         save_if_scheduled(handle, final=saved_at is None)
         mark_saved(handle, visits)
-
-
-def end_as_visitor(name: str, inode: int) -> None:
-    """End an expired cluster and save its last writes. The guard keeps clients out meanwhile.
-
-    Args:
-        name: The cluster's name, which another cluster may have taken by now.
-        inode: The inode of the expired cluster's control segment.
-    """
-    with contextlib.closing(attach_reader(name)) as handle:
-        if os.fstat(handle.descriptor).st_ino == inode:
-            release_workers(handle)
-            end_cluster(handle, has_writers=True)

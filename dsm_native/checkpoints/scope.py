@@ -1,4 +1,4 @@
-"""Marks a cluster with `data_dir`, whose checkpoints also hold counters, queues and tasks."""
+"""Recognizes a cluster with `data_dir` or with detached tasks, by the names of its regions."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ HELD_PROGRAMS = OWN_REGIONS + "detached holds"  # the marks of residents/resumpt
 _MARK = OWN_REGIONS + "data_dir"  # an empty region, so no loss of objects can clear the mark
 
 
-def saves_everything(handle: Handle) -> bool:
+def has_data_dir(handle: Handle) -> bool:
     """Return whether any process has opened the cluster with `data_dir`."""
     return _MARK in handle.region_numbers()
 
 
-def mark_saving_everything(handle: Handle) -> None:
-    """Make `saves_everything` true for the rest of the cluster's life."""
+def mark_data_dir(handle: Handle) -> None:
+    """Make `has_data_dir` true for the rest of the cluster's life."""
     handle.open_region(_MARK, 1, False, False)
 
 

@@ -2,8 +2,8 @@
 
 A thread of the owner takes them. In an ownerless cluster, each process that requested them has a
 thread, and one of those is active. All of them take the final one, because the active process may
-have taken its last. A failure causes a warning, unless the previous attempt failed with the same
-type of error. The next interval retries, and existing checkpoints stay intact.
+have taken its last. A periodic one that fails causes a warning, unless the previous attempt
+failed with the same type of error. The next interval retries, and existing checkpoints stay intact.
 """
 
 from __future__ import annotations
@@ -158,9 +158,10 @@ class CheckpointTimer:
             return
         except Exception as error:  # no failure stops the cluster or later checkpoints
             previous, self.latest_error = self.latest_error, error
-            if not final:
-                record_failure(self._cluster._handle, _STEP, error, self._interval)
-            if final or type(error) is not type(previous):
+            if final:  # the caller of `close` raises it
+                return
+            record_failure(self._cluster._handle, _STEP, error, self._interval)
+            if type(error) is not type(previous):
                 warnings.warn(
                     f"checkpoint of cluster {self._cluster.name!r} to {self.path} failed: "
                     f"{error}; earlier checkpoints are intact",

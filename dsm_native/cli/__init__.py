@@ -289,7 +289,7 @@ def _add_operations(commands: Any, common: argparse.ArgumentParser) -> None:
     )
     stop = add("stop", _stop, "stop clusters and delete their data", "+")
     stop.add_argument("--no-checkpoint", action="store_true", help="omit the final checkpoint")
-    clean = add("clean", inspection.clean, "delete all clusters that no process is attached to")
+    clean = add("clean", inspection.clean, "delete what killed processes have left")
     clean.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
     removal.add_commands(add)
     check = add("check", inspection.check, "verify the data of running clusters", "+")

@@ -5,11 +5,9 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from dsm_native._base import stale_segments
 from dsm_native._base.printable import format_size
 from dsm_native.cli.output import emit
 from dsm_native.cluster.cluster import visit
-from dsm_native.exceptions import ClusterExistsError
 
 
 def checkpoint(arguments: argparse.Namespace) -> int:
@@ -29,11 +27,6 @@ def restore(arguments: argparse.Namespace) -> int:
     """Start a cluster from a checkpoint. It runs until `dsm stop`."""
     from dsm_native.cluster import restore as restoring
 
-    if arguments.name in stale_segments.left():  # creating a cluster would discard its data
-        raise ClusterExistsError(
-            f"cannot restore to {arguments.name!r}: a cluster of that name still holds data; "
-            f"run `dsm stop {arguments.name}` first, or choose another name"
-        )
     with restoring.restore(
         arguments.directory,
         arguments.nodes,

@@ -14,6 +14,7 @@ from dsm_native._native.parsing import parse_path
 from dsm_native.attached import MP_STORE_FILE
 from dsm_native.cli.output import emit
 from dsm_native.cli.top import inventory_lines
+from dsm_native.cluster import expiry
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
 from dsm_native.health.failures import Failure
@@ -63,7 +64,7 @@ def ls(arguments: argparse.Namespace) -> int:
         )
         lines.append(
             f"{name}  no process attached  {format_size(stale_segments.taken_bytes(name))}  "
-            f"{detached}; `dsm clean` would delete it"
+            f"{detached}; `dsm stop {name}` removes it"
         )
     dead = [
         segment
@@ -147,18 +148,15 @@ def verify(arguments: argparse.Namespace) -> int:
 
 
 def clean(arguments: argparse.Namespace) -> int:
-    """Remove the clusters that no process is attached to."""
+    """Remove the leftovers of killed processes, but no cluster that was asked to stay."""
     if arguments.dry_run:
-        unused = stale_segments.preview_clean()
+        staying, files = expiry.list_staying(), stale_segments.list_unused_files()
+        unused = [file for file in files if not stale_segments.belongs(file, staying)]
         lines = [f"would remove {segment}" for segment in unused]
-        lines += [
-            f"would delete the data of cluster {name}, which is kept for the next `open`"
-            for name in stale_segments.left()
-        ]
         lines.append(f"{len(unused)} segments would be removed")
         emit(arguments, {"removed": [], "would_remove": unused}, lines)
         return 0
-    removed = stale_segments.clean()
+    removed = expiry.clean()
     lines = [*(f"removed {segment}" for segment in removed), f"{len(removed)} segments removed"]
     emit(arguments, {"removed": removed}, lines)
     return 0

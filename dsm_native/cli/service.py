@@ -17,7 +17,6 @@ import psutil
 
 from dsm_native._base import other_releases
 from dsm_native._base.ending import release_workers
-from dsm_native._base.stale_segments import read_state, report_discarded
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._lifetime import rules
 from dsm_native._native import steady_time as time
@@ -26,11 +25,13 @@ from dsm_native._native.cluster.members import clear
 from dsm_native.checkpoints.schedule import (
     STOPPED_PIDS,
     has_schedule,
+    is_restored,
     save_after_stop,
     save_if_scheduled,
 )
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.cluster.expiry import has_write_back_cache
 from dsm_native.cluster.opening import open as join
 from dsm_native.cluster.residents import awaiting_residents
 from dsm_native.cluster.settings import keep_until_stopped
@@ -126,8 +127,6 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
     try:
         handle = attach_reader(name)
     except LayoutError:
-        if read_state(name) == rules.UNSAVED:
-            report_discarded(name)
         return other_releases.stop(name, END_TIMEOUT_S)
     except DSMError as error:
         if isinstance(error, ClusterNotFoundError) and other_releases.node_processes(name):
@@ -135,18 +134,12 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
         if clear(name, used=True):
             return []
         raise
-    with contextlib.suppress(DSMError):
-        from dsm_native.cache import draining
-
-        if checkpoint:
-            draining.await_saves(handle)
-        draining.warn_if_unsaved(handle)
+    if checkpoint:
+        _drain_caches(handle)
     state = rules.UNSAVED if has_schedule(handle) else rules.SAVED
     is_saved = rules.decide(rules.STOP if checkpoint else rules.DISCARD, state) == rules.SAVE
     if is_saved:
         _save_before_stop(handle)
-    elif state == rules.UNSAVED:
-        report_discarded(name)
     alive = [one for one in handle.participants() if one["alive"]]
     nodes = [one["pid"] for one in alive if one["kind"] == "node"]
     STOPPED_PIDS.set(handle, {one["pid"] for one in alive})
@@ -156,11 +149,30 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
         deadline = time.monotonic() + END_TIMEOUT_S
         while (left := [pid for pid in nodes if _runs(pid)]) and time.monotonic() < deadline:
             time.sleep(POLL_S)
-        if is_saved:
-            save_after_stop(handle)
-        handle.unlink()
-        handle.close()
+        try:
+            if is_saved:
+                save_after_stop(handle)
+        finally:
+            handle.unlink()
+            handle.close()
     return left
+
+
+def _drain_caches(handle: Handle) -> None:
+    from dsm_native.cache import draining
+
+    problem = ""
+    with contextlib.suppress(DSMError):  # a corrupt cluster must still stop
+        draining.await_saves(handle)
+        would_lose = has_write_back_cache(handle) and not is_restored(handle)
+        if would_lose and (dirty := draining.list_dirty(handle)):
+            problem = draining.describe_unsaved(dirty[0], handle)
+    if problem:
+        handle.close()
+        raise DSMError(
+            f"{problem}; open the cache in a process that reaches that store, or pass "
+            "--no-checkpoint to `dsm stop` to discard them"
+        )
 
 
 def _save_before_stop(handle: Handle) -> None:

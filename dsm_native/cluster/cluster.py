@@ -32,6 +32,7 @@ from dsm_native._base.validation import (
     check_size,
     cluster_name_of,
 )
+from dsm_native._lifetime import rules
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
@@ -40,6 +41,7 @@ from dsm_native._native.weak_set import WeakSet
 from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
+from dsm_native.cluster.expiry import end_if_expired
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
 from dsm_native.cluster.refusals import Refusals
@@ -117,7 +119,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         rebalance_bytes_per_s: The copy rate limit when nodes are added or removed. 0 selects 100
             MiB.
         checkpoint_interval: Seconds between checkpoints, which a thread of this process takes.
-            `close` takes one more. A failed checkpoint causes a warning.
+            `close` takes one more, and raises if that fails.
         checkpoint_path: The directory for those checkpoints.
         recover_from: A checkpoint from which lost objects are refilled as soon as the loss is
             detected: a path, or "checkpoint" for `checkpoint_path`. See the method `recover_from`.
@@ -129,7 +131,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         default: The region named "default". Item access on the cluster uses it.
 
     Raises:
-        ClusterExistsError: If the name is in use.
+        ClusterExistsError: If a cluster of that name is in use, lingers or has unsaved data.
         StoreFullError: If /dev/shm has no space for the cluster.
         UsageError: If a setting is invalid.
         NodeLostError: If a node process cannot be started.
@@ -352,13 +354,14 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         """Whether this handle was closed or the cluster has stopped."""
         return self._handle.closed
 
-    def _shut_down(self) -> None:
+    def _shut_down(self, is_exit: bool = False) -> None:
         if self._save_lock.get().is_holder_suspended:  # the interrupted call closes the cluster
             return
         is_owner = self._handle.owner and os.getpid() == self._owner_pid
         dashboard, self._dashboard = self._dashboard, None
         with contextlib.ExitStack() as finishing:  # also after an interrupt, or a raised warning
             _closing.add(self)
+            finishing.callback(self._report_save_errors if is_exit else self._raise_save_errors)
             finishing.callback(_closing.discard, self)
             finishing.callback(self._leave, is_owner)
             if not self._handle.forked:  # most workers of a pool only inherit it
@@ -417,6 +420,9 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         Views stay valid, and all other calls raise `ClosedError` afterwards. Closing twice is
         harmless. A task cannot close its node's own cluster, because all tasks share it. If
         detached tasks are unfinished, the owner only leaves, and the cluster stops after them.
+
+        Raises:
+            DSMError: If the final checkpoint or write-back has failed. The handle is closed.
         """
         self._close(waits=not isinstance(sys.exception(), KeyboardInterrupt))
 
@@ -492,6 +498,7 @@ def attach(name: str | Cluster, *, lock_timeout: Duration = 10.0) -> Cluster:
     own = attached.own()
     if isinstance(own, Cluster) and name == own.name:
         return own
+    end_if_expired(name, rules.REOPEN)
     handle = Handle.attach(name)
     revive(handle)
     cluster = Cluster._of(handle, lock_timeout)
@@ -529,7 +536,7 @@ def _close_all() -> None:
             cluster._end_caches()  # cache standbys must not inherit the cluster
             if not cluster._detached:
                 cluster._detached = cluster._handle.hand_over()  # attached processes may keep it
-        cluster._shut_down()
+        cluster._shut_down(is_exit=True)
     close_all()
 
 

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import os
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from dsm_native._base.validation import OWN_REGIONS, check_level, check_region_name
 from dsm_native._native.parsing import Count, Duration, Size
@@ -282,6 +282,8 @@ class Data(ClusterState):
         settings = CacheSettings(*(given[field] for field in CacheSettings._fields))
         with self._recording_refusal():
             cache = self._caches[name] = open_cache(self._handle, name, settings)
+        if cache._writes_back:
+            cast("Any", self)._protect_writes()
         return cache
 
     def _end_caches(self) -> None:

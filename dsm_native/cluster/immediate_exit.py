@@ -16,7 +16,6 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable, Collection
 
-from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread
 from dsm_native._base.unit import GUARD, UNITS, is_locked
 from dsm_native._lifetime import header, proc
@@ -26,7 +25,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints import timer
 from dsm_native.checkpoints.directory import has_writer, is_locked_by_backup
 from dsm_native.checkpoints.final import retry_if_interrupted
-from dsm_native.checkpoints.pending import claim_warning, name_pending, save_pending
+from dsm_native.checkpoints.pending import name_pending, save_pending
 from dsm_native.checkpoints.schedule import restores_from
 from dsm_native.checkpoints.visits import list_savers
 from dsm_native.exceptions import DSMError, LockTimeoutError, UsageError
@@ -106,8 +105,8 @@ def _is_array_held(handle: Handle, is_last: bool) -> bool:
 class _Save:
     """One save, which starts when the caller first waits for it."""
 
-    def __init__(self, handle: Handle, paths: list[str], save: Callable[[], None]) -> None:
-        self._handle, self._paths, self._save = handle, paths, save
+    def __init__(self, handle: Handle, path: str, save: Callable[[], None]) -> None:
+        self._handle, self._path, self._save = handle, path, save
         self._thread: Thread | None = None
         self.is_done = self.has_met_backup = False
 
@@ -133,20 +132,20 @@ class _Save:
         limit_s = max(timer.FINAL_TIMEOUT_S, handle.lock_timeout) if is_last else STALL_S
         thread.join(POLL_S)
         while thread.is_alive():
-            if not awaits_backup and any(map(is_locked_by_backup, self._paths)):
+            if not awaits_backup and is_locked_by_backup(self._path):
                 self.has_met_backup = True
                 return
             is_paused = any(one["process_state"] in "Tt" for one in handle.participants())
-            if any(map(has_writer, self._paths)) and not is_paused:
+            if has_writer(self._path) and not is_paused:
                 advanced_at = time.monotonic()
             if time.monotonic() > advanced_at + limit_s or _is_array_held(handle, is_last):
                 return
             thread.join(POLL_S)
 
 
-def _save_beside(handle: Handle, paths: list[str], is_last: bool) -> bool:
+def _save_beside(handle: Handle, path: str, is_last: bool) -> bool:
     """Return whether the writes are now in a pending checkpoint, which the next start uses."""
-    if len(paths) > 1 or not restores_from(handle, path := paths[0]):
+    if not restores_from(handle, path):
         return False
     results = []
 
@@ -155,51 +154,31 @@ def _save_beside(handle: Handle, paths: list[str], is_last: bool) -> bool:
             seal_log(handle, during_backup=True)
             results.append(save_pending(handle, path, timer.FINAL_TIMEOUT_S))
 
-    _Save(handle, [name_pending(path)], save).wait(is_last)
+    _Save(handle, name_pending(path), save).wait(is_last)
     return any(results)
 
 
-def _report_pending(handle: Handle, path: str) -> None:
-    with contextlib.suppress(DSMError, OSError):
-        if claim_warning(path):
-            pending = name_pending(path)
-            warn(
-                "the last client of cluster %r called os._exit during a backup, so its writes are "
-                "in %s until the next save; to move the data before then, copy all of %s",
-                handle.name, pending, os.path.dirname(pending),
-            )  # fmt: skip
-
-
-def _try_to_save(handle: Handle, paths: list[str], save: Callable[[], None], is_last: bool) -> bool:
-    def list_locked() -> list[str]:
-        return list(filter(is_locked_by_backup, paths))
-
-    own = list(filter(_drop_own_lock, list_locked()))
-    regular = _Save(handle, paths, save)
-    if not list_locked():
+def _try_to_save(handle: Handle, path: str, save: Callable[[], None], is_last: bool) -> bool:
+    had_lock = is_locked_by_backup(path) and _drop_own_lock(path)
+    regular = _Save(handle, path, save)
+    if not is_locked_by_backup(path):
         regular.wait(is_last, awaits_backup=False)
         if not regular.has_met_backup:
             return regular.is_done
-    is_pending = _save_beside(handle, paths, is_last)
+    is_pending = _save_beside(handle, path, is_last)
     if is_pending and not _is_init():
-        if is_last:
-            _report_pending(handle, paths[0])
         return True
     # If the program's own lock is still held, its other holder may be waiting for this exit.
-    if not (locked := list_locked()) or (is_last and set(own).isdisjoint(locked)):
+    if not is_locked_by_backup(path) or (is_last and not had_lock):
         regular.wait(is_last)
-    if is_pending:
-        _report_pending(handle, paths[0])
     return is_pending or regular.is_done
 
 
-def save_unless_blocked(handle: Handle, paths: list[str], save: Callable[[], None]) -> None:
-    """Run `save`, which writes to these directories. The caller must exit afterward."""
+def save_unless_blocked(handle: Handle, path: str, save: Callable[[], None]) -> bool:
+    """Run `save`, which writes to this directory. The caller must exit afterward.
+
+    Returns:
+        False if it is blocked, and no other process is sure to save later.
+    """
     is_last = _may_be_last(handle)
-    if not _try_to_save(handle, paths, save, is_last) and (is_last or is_in_container()):
-        warn(
-            "os._exit cannot save cluster %r, because an array or its directory is locked, so the "
-            "writes since its last checkpoint are lost unless another process lives to save them; "
-            "release the lock before the exit, or open the cluster in the parent process too",
-            handle.name,
-        )
+    return _try_to_save(handle, path, save, is_last) or not (is_last or is_in_container())

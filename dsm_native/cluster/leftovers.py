@@ -11,25 +11,23 @@ has verified the directory, so a kill at any step leaves a state from which the 
 from __future__ import annotations
 
 import contextlib
-import fcntl
+import math
 import os
-from collections.abc import Iterator
 from typing import Any
 
 from dsm_native._base.log import warn
-from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.threads import sleep
-from dsm_native._base.unit import F_OFD_SETLK, file_lock
+from dsm_native._base.stale_segments import FOLDER, control_of, excluding_clients, is_used
 from dsm_native._lifetime import header
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native.checkpoints import replacement, schedule, timer
 from dsm_native.checkpoints.chain import describe_time, find_intact
-from dsm_native.checkpoints.directory import LOCK_POLL_S, writing
+from dsm_native.checkpoints.directory import writing
 from dsm_native.checkpoints.latest import is_schedule_directory, read_latest
 from dsm_native.checkpoints.listing import is_empty
 from dsm_native.checkpoints.request import SavingRequest
 from dsm_native.checkpoints.set_aside import prune_sets
 from dsm_native.checkpoints.visits import attach_reader, count_finished_visits
+from dsm_native.cluster.expiry import adopt
 from dsm_native.exceptions import (
     ClosedError,
     ClusterNotFoundError,
@@ -63,13 +61,11 @@ def remove_if_superseded(request: SavingRequest) -> None:
 
 def _check_leftover(request: SavingRequest, control: int, path: str) -> None:
     name, is_other = request.name, header.read(control, "layout_version") != LAYOUT_VERSION
-    if not is_other and (
-        replacement.is_used(control) or _is_memory_current(request, control, path)
-    ):
+    if not is_other and (is_used(control) or _is_memory_current(request, control, path)):
         return
     if not is_other:
-        _adopt(name, control)
-    with _excluding_clients(control) as is_unused:
+        adopt(name, control)
+    with excluding_clients(control, math.inf) as is_unused:
         if not os.fstat(control).st_nlink:  # another opener was first
             return
         if is_other:
@@ -77,13 +73,6 @@ def _check_leftover(request: SavingRequest, control: int, path: str) -> None:
         elif is_unused:
             with contextlib.suppress(ClosedError, ClusterNotFoundError):  # it has just ended
                 _remove_replaced(name, control, path)
-
-
-def _adopt(name: str, control: int) -> None:
-    """Move the cluster to this PID namespace now, because that needs the clients' lock too."""
-    with contextlib.suppress(ClosedError, ClusterNotFoundError, OSError):
-        if header.read(control, "config.pid_namespace") != os.stat("/proc/self/ns/pid").st_ino:
-            attach_reader(name).close()
 
 
 def _is_memory_current(request: SavingRequest, control: int, path: str) -> bool:
@@ -97,23 +86,6 @@ def _is_memory_current(request: SavingRequest, control: int, path: str) -> bool:
             request.name, source, path,
         )  # fmt: skip
     return True
-
-
-@contextlib.contextmanager
-def _excluding_clients(control: int) -> Iterator[bool]:
-    """Keep clients from attaching. Yield False instead if the cluster is in use."""
-    while not replacement.is_used(control):
-        try:
-            file_lock(control, F_OFD_SETLK, fcntl.F_WRLCK, header.KEEPING)
-        except (BlockingIOError, PermissionError):
-            sleep(LOCK_POLL_S)
-            continue
-        try:
-            yield True
-        finally:  # a forked child shares the descriptor
-            file_lock(control, F_OFD_SETLK, fcntl.F_UNLCK, header.KEEPING)
-        return
-    yield False
 
 
 def _remove_replaced(name: str, control: int, path: str) -> None:

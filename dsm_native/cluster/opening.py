@@ -8,7 +8,6 @@ that race, it attaches again. The cluster has no owner and stops when the last p
 from __future__ import annotations
 
 import contextlib
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, overload
@@ -24,13 +23,14 @@ from dsm_native._base.validation import (
     check_name,
     cluster_name_of,
 )
+from dsm_native._lifetime import header, rules
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.checkpoints.visits import attach_reader
-from dsm_native.cluster.abandonment import measure_abandonment, record_opening, report_abandonment
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.cluster.expiry import end_if_expired
 from dsm_native.cluster.residents import resume_residents
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import (
@@ -172,9 +172,9 @@ class OpenedCluster(Cluster):
         finally:
             super()._detach(is_owner)
 
-    def _shut_down(self) -> None:
+    def _shut_down(self, is_exit: bool = False) -> None:
         self._open_count = 0
-        super()._shut_down()
+        super()._shut_down(is_exit)
 
 
 @overload
@@ -258,9 +258,9 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
 ) -> Cluster | Application:
     """Attach to a named cluster, or create it. Any number of processes may call this at once.
 
-    The cluster has no owner, so any process may be killed or restarted at any time. If all are
-    killed at once, the data stays for at least a minute, or for `linger` if that is longer. With
-    `data_dir`, it also returns later. The call waits while another process is creating the cluster.
+    The cluster has no owner, so any process may be killed or restarted at any time. It ends
+    `linger` seconds after its last process, however that ends, unless it has unsaved data. With
+    `data_dir`, the data returns later. The call waits while another process creates the cluster.
 
     The creator chooses the settings. For a running cluster, an omitted setting matches any value.
 
@@ -279,10 +279,9 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
             exists, and every client takes one when it leaves.
         checkpoint_path: The directory for those checkpoints.
         restore: Whether a new cluster starts with the newest good checkpoint in that directory, if
-            there is one. Counters, queues and detached tasks are not saved.
-        data_dir: A directory from which the cluster's data returns after a restart, including
-            counters, queues and detached tasks. It stands for `checkpoint_path=DIR/NAME`,
-            `restore=True` and a default `checkpoint_interval` of 5 seconds.
+            there is one.
+        data_dir: A directory from which the cluster's data returns after a restart. It stands for
+            `checkpoint_path=DIR/NAME`, `restore=True` and a default `checkpoint_interval` of 5 s.
         stripes: As for `Cluster`.
         virtual_nodes: As for `Cluster`.
         segment_bytes: As for `Cluster`.
@@ -301,6 +300,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         UsageError: If a setting is invalid, or differs from that of the running cluster. Only
             `linger` can change: the newest value wins and is logged. Also if a backup has
             replaced the directory of a cluster with unsaved writes.
+        OSError: If the directory for the checkpoints cannot be written or locked.
         StoreFullError: If /dev/shm has no space for a new cluster.
         CorruptError: If the existing segments are corrupt, or all checkpoints to restore from.
         LayoutError: If another release has created the cluster, unless it is unused and saved.
@@ -341,7 +341,6 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         settings.check_matches(cluster._handle)
         _join_saving(cluster, saving)
         settings.apply(cluster._handle)
-        _warn_of_ignored_timeout(name, cluster._handle.lock_timeout, lock_timeout)
         if threads_per_node is not None:
             THREADS_PER_NODE.set(cluster._handle, threads_per_node)
         if nodes is not None:
@@ -370,25 +369,13 @@ def _join_saving(cluster: OpenedCluster, saving: SavingRequest | None) -> None:
     handle = cluster._handle
     if saving is not None:
         path = saving.join(handle)
-        if saving.restores and (stored := read_schedule(handle)):  # it includes the copies
+        if saving.restores and (stored := read_schedule(handle)):
             cluster._start_checkpoints(min(saving.interval, stored[0]), stored[1])
-            cluster._reports_omissions = not saving.is_data_dir
-            cluster._report_omissions()
         else:
             cluster._start_checkpoints(saving.interval, path)
     elif cluster._shares_saving() and (stored := read_schedule(handle)):
         cluster._start_checkpoints(*stored)
     cluster._protect(has_settings=saving is not None)
-
-
-def _warn_of_ignored_timeout(name: str, current: float, requested: float) -> None:
-    if requested not in (10.0, current):
-        warnings.warn(
-            f"this process has cluster {name!r} open with lock_timeout={current:g}, so "
-            f"lock_timeout={requested:g} has no effect; pass it to the first call of open()",
-            RuntimeWarning,
-            stacklevel=3,
-        )
 
 
 def _open_etcd(url: str, lock_timeout: float, host: str | None, **settings: Any) -> Application:
@@ -411,7 +398,7 @@ def _open_shared(
         cluster = _opened.get(name)
         if cluster is None or cluster._attachment.closed:
             handle = _attach_or_create(name, settings, saving)
-            record_opening(handle.descriptor)
+            header.record_use(handle.descriptor, time.monotonic())
             ensure_guard(handle)
             cluster = OpenedCluster._of(handle, lock_timeout)
             cluster._start_event_log()
@@ -423,6 +410,7 @@ def _open_shared(
 def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingRequest | None) -> Handle:
     deadline = None
     while True:
+        end_if_expired(name, rules.REOPEN)
         if saving is not None and saving.restores:
             from dsm_native.cluster.leftovers import remove_if_superseded
 
@@ -431,11 +419,8 @@ def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingReques
             check_as_visitor(name, settings.check_matches)
         if saving is not None:
             check_as_visitor(name, saving.check)
-        age_s = measure_abandonment(name, may_restore=saving is None or saving.restores)
         try:
             handle = Handle.attach(name)
-            if age_s is not None:
-                report_abandonment(name, age_s)
             revive(handle)
             return handle
         except ClusterNotFoundError:

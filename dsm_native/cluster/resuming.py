@@ -25,7 +25,6 @@ from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, l
 from dsm_native.checkpoints.ownership import (
     find_recipient,
     is_claimed_by_other,
-    normalize_name,
     pass_to_user,
 )
 from dsm_native.checkpoints.pending import find_pending, identify_base
@@ -94,7 +93,7 @@ class _Creator:
                 resume_log(handle, target, loader.header.get("channel_log"))
             if loader and listed:
                 if listed.found and self.path == target:
-                    _commit_found(handle, target, listed.found, loader.header["format"] >= 3)
+                    _commit_found(handle, target, listed.found)
                 record_source(handle, file)
                 write_latest(handle.descriptor, Latest(listed.number, file))
             request.store(handle, target)
@@ -123,13 +122,13 @@ class _Creator:
         except (CorruptError, FileNotFoundError, UsageError):
             self._require_unchanged()  # a save to the directory removes the pending files
             raise
-        _report_restore(self._request.name, self.path, self.target, loader.header)
+        _report_restore(self._request.name, self.path, loader.header)
         return handle
 
 
 def _create_from_newest(request: SavingRequest, settings: ClusterSettings) -> Handle:
     creator = _Creator(request, settings)
-    name, path, target = request.name, creator.path, creator.target
+    name, path = request.name, creator.path
     errors: list[Exception] = []
     if pending := find_pending(path):
         with _collecting_corruption(errors):
@@ -139,7 +138,7 @@ def _create_from_newest(request: SavingRequest, settings: ClusterSettings) -> Ha
     for skip, listed in enumerate(list_checkpoints(path)):
         with _collecting_corruption(errors), opened(path, skip) as readers:
             handle = creator.create(loader := Loader(readers), listed, readers[0].file)
-            _report_restore(name, path, target, loader.header)
+            _report_restore(name, path, loader.header)
             if errors and not listed.found:
                 warn(
                     "cluster %r was restored from the older checkpoint %s, so writes after %s are "
@@ -164,27 +163,19 @@ def _require_directory(path: str) -> None:
         ) from None
 
 
-def _commit_found(handle: Handle, path: str, manifest: Manifest, has_everything: bool) -> None:
+def _commit_found(handle: Handle, path: str, manifest: Manifest) -> None:
     """Give a restored checkpoint its missing manifest, or the next save could overwrite it."""
     try:
         with locked(path, time.monotonic() + handle.lock_timeout):
-            commit(path, manifest, has_everything, find_recipient(handle, path))
+            commit(path, manifest, find_recipient(handle, path))
             pass_to_user(handle, path)
-    except OSError as error:  # no save can write there either, and each reports it
+    except OSError as error:  # `SavingRequest.store` reports it
         if error.errno not in (errno.EROFS, errno.EACCES):
             raise
 
 
-def _report_restore(name: str, path: str, target: str, state: dict[str, Any]) -> None:
-    if normalize_name(writer := state.get("name", name)) != normalize_name(name):
-        warn("cluster %r starts with the data that cluster %r has saved in %s", name, writer, path)
-    elif path != target:
-        warn(
-            "%s has no checkpoint, so cluster %r starts with its state of %s from %s; the files "
-            "there stay unchanged, and are not needed once it is saved",
-            target, name, describe_time(state), path,
-        )  # fmt: skip
-    elif logger := get_logger(INFO):
+def _report_restore(name: str, path: str, state: dict[str, Any]) -> None:
+    if logger := get_logger(INFO):
         logger.info(
             "cluster %r starts with the state of %s in %s", name, describe_time(state), path
         )

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base import stale_segments
-from dsm_native._base.log import warn
 from dsm_native._base.validation import (
     NODES_MAX,
     OWN_REGIONS,
@@ -31,9 +30,9 @@ from dsm_native._native.cluster.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.cluster.members import set_linger, sizes, watching
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native.attached import MP_STORE_FILE
-from dsm_native.checkpoints.schedule import save_as_visitor
-from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError
-from dsm_native.health.log import WARNING, get_logger, log_setting
+from dsm_native.cluster import expiry
+from dsm_native.exceptions import ClusterExistsError, UsageError
+from dsm_native.health.log import log_setting
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, ensure_guard
 
 PAGE_BYTES = 4096
@@ -49,17 +48,15 @@ def keep_until_stopped(handle: Handle) -> None:
         set_linger(handle, FOREVER_MS)  # another process may have changed it before the mark
 
 
-def _save_before_replacing(name: str) -> None:
-    try:
-        if rules.decide(rules.REPLACE, stale_segments.read_state(name)) == rules.SAVE:
-            save_as_visitor(name)
-    except ClusterNotFoundError:
-        pass
-    except (DSMError, OSError) as error:
+def _free_name(name: str) -> None:
+    """Remove an expired cluster of that name, or raise if one was asked to stay."""
+    expiry.end_if_expired(name, rules.EXPIRY)
+    stale_segments.clear_expired(name)
+    if stale_segments.detached(name):
         raise ClusterExistsError(
-            f"cannot create cluster {name!r}: the existing one cannot be saved ({error}); "
-            + rules.describe_rescue(name)
-        ) from error
+            f"cannot create cluster {name!r}: one of that name is in use, lingers or has unsaved "
+            f"data; join it with dsm_native.open({name!r}), or run `dsm stop {name}`"
+        )
 
 
 def _check_linger(seconds: Any) -> int:
@@ -177,17 +174,11 @@ class ClusterSettings:
         nodes = 1 if name.endswith(MP_STORE_FILE) else self.nodes
         replicas = values.get("replication_factor", min(2, nodes))
         check_count("replication_factor", replicas, 1, min(REPLICAS_MAX, nodes))
-        stale_segments.clean_expired()
+        expiry.sweep()
         if stale_segments.other_layout(name) and name in stale_segments.left():
-            Handle.attach(name, VISITOR).close()  # raises LayoutError; `create` would delete it
-        if owned and stale_segments.detached(name):
-            _save_before_replacing(name)
-        if owned and stale_segments.detached(name) and name in stale_segments.left():
-            warn(
-                "Cluster(name=%r) deletes the data of the unused cluster of that name; "
-                "dsm_native.open(%r) would have resumed it",
-                name, name,
-            )  # fmt: skip
+            Handle.attach(name, VISITOR).close()  # raises LayoutError
+        if owned:
+            _free_name(name)
         return Handle.create(
             name,
             nodes=nodes,
@@ -210,22 +201,14 @@ class ClusterSettings:
         """Store a changed `linger` in a running cluster that this process keeps alive."""
         old = sizes(handle)["linger"]
         new = self._values.get("linger", old)
-        if new == old:
-            return
         # An owned cluster gets here only if it is detached, as after `dsm restore`.
-        if old == _OWNED_MS or (old == FOREVER_MS and _SERVICE in handle.region_numbers()):
-            if new != FOREVER_MS and (logger := get_logger(WARNING)):
-                logger.warning(
-                    "cluster %r runs until `dsm stop`, so linger=%s is ignored",
-                    handle.name,
-                    _to_argument("linger", new),
-                )
-        else:
-            set_linger(handle, new)
-            ensure_guard(handle)
-            if not quiet:
-                shown = (_to_argument("linger", value) for value in (old, new))
-                log_setting(handle.name, "linger", *shown)
+        if old in (new, _OWNED_MS) or (old == FOREVER_MS and _SERVICE in handle.region_numbers()):
+            return
+        set_linger(handle, new)
+        ensure_guard(handle)
+        if not quiet:
+            shown = (_to_argument("linger", value) for value in (old, new))
+            log_setting(handle.name, "linger", *shown)
 
     def check_matches(self, handle: Handle) -> None:
         """Raise UsageError if a running cluster has other values of settings that are fixed."""

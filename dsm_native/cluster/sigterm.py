@@ -1,4 +1,4 @@
-"""Saves this process's clusters before the default action of SIGTERM ends it.
+"""Saves this process's clusters and write-back caches before SIGTERM ends it.
 
 When a container's main process exits, the kernel kills the guard too, so no other process can save.
 The handler here stands in for SIG_DFL, and the `signal` module reports it as SIG_DFL. A handler of
@@ -30,7 +30,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster import members
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.schedule import save_if_finished
-from dsm_native.checkpoints.scope import saves_everything
+from dsm_native.checkpoints.scope import has_data_dir
 from dsm_native.checkpoints.timer import FINAL_TIMEOUT_S
 from dsm_native.checkpoints.visits import (
     count_finished_visits,
@@ -65,7 +65,7 @@ _state = PerProcess(_State)
 
 
 def register(handle: Handle, save: Callable[[bool], bool]) -> None:
-    """Call `save(is_exiting)` at SIGTERM. It returns whether it has saved the cluster."""
+    """Call `save(is_exiting)` at SIGTERM. It returns whether it has taken a checkpoint."""
     _state.get().savers[handle] = save
     _arm_watchdog()
     if _module.signal is _set_handler:
@@ -91,7 +91,7 @@ def _must_exit() -> bool:
     state = _state.get()
     with contextlib.suppress(DSMError):
         return os.getpid() != 1 or (
-            not state.was_restored and any(map(saves_everything, [*state.savers]))
+            not state.was_restored and any(map(has_data_dir, [*state.savers]))
         )
     return False
 

@@ -3,7 +3,7 @@
 A process that created or opened the cluster checks this in its event log's thread (log.py). This
 module covers the processes without that thread: those that called `attach`, and forked children
 once they use the cluster. One thread polls all their clusters, and exits after the last is closed.
-Like the event log's thread, it also releases idle memory and watches `memory.high`.
+Like the event log's thread, it records the use, releases idle memory and watches `memory.high`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import weakref
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing, start_native
+from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 from dsm_native._native.cluster.members import release_idle_memory
@@ -78,6 +79,7 @@ def _check(handle: Handle | None) -> bool:
     if inode >= 0 and inode == original:
         with contextlib.suppress(DSMError):  # the cluster may be stopping
             release_idle_memory(handle)
+            header.record_use(handle.descriptor, time.monotonic())
         if HAS_HIGH_LIMIT:
             avert_throttling(handle)
         return True

@@ -5,8 +5,8 @@ This standalone program runs by path without the package and imports very little
 next process to open the cluster starts another, and starting any cluster removes expired ones.
 
 If the cluster expires or has a stored schedule (checkpoints/schedule.py), one guard is *in charge*.
-It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for a
-new participant, and then applies _lifetime/rules.py. Its second thread takes each periodic
+It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for
+the linger time, and then applies _lifetime/rules.py. Its second thread takes each periodic
 checkpoint that no client has taken, and records the time of the last use. Any other guard exits
 with the last process of its unit.
 
@@ -17,7 +17,7 @@ A guard that runs as root may be the last process that does. It therefore also r
 worker has dropped root and requests the cluster's files (csrc/mem/user.h), and then drops root too.
 The guard of an `mp.Manager` also holds and serves its store file (store_server.py).
 
-The arguments are the control segment's descriptor, the seconds to wait after kills, the segment's
+The arguments are the control segment's descriptor, the least linger time after kills, the segment's
 path, and the command that runs _guard_actions.py. The linger time and the schedule's interval are
 read from the segment, as they can change.
 """
@@ -42,6 +42,7 @@ KEEPING = header.KEEPING
 POLL_S = 0.25
 STOP_POLL_S = 0.05
 RETRY_S = 5.0
+HELD_PAUSE_MAX_S = 60.0  # between the checks of a cluster that its data holds
 OVERDUE_S = 1.0  # how late a client's periodic checkpoint may be
 FIRST_SAVE_S = 30.0  # after the last client
 NO_STARTS_S = 3.0  # after SIGTERM; a client that still waits for a call then gets its process
@@ -89,11 +90,22 @@ class Guard:
         self.is_stopping = False
         self.unit = unit.find_unit()
         self.may_have_workers = True
+        self.held_pause_s = POLL_S
 
     @property
     def interval_s(self) -> float:
         """The seconds between checkpoints, or 0 without a schedule."""
         return self.read_seconds("schedule")
+
+    @property
+    def may_be_held(self) -> bool:
+        """Whether only cluster/expiry.py can tell that the cluster may end."""
+        return header.read(self.descriptor, "held") != 0
+
+    @property
+    def inode(self) -> str:
+        """The argument by which an action distinguishes the cluster from a later one."""
+        return str(os.fstat(self.descriptor).st_ino)
 
     def lock(self, number: int, kind: int) -> bool:
         """Set or release a file lock. Return False if another process has it."""
@@ -138,7 +150,7 @@ class Guard:
             time.sleep(POLL_S if self.interval_s else OVERDUE_S)
             saved_at, now = header.read(self.descriptor, "saved_at"), time.monotonic()
             if self.has_clients():
-                header.write_last_use(self.descriptor, now)
+                header.record_use(self.descriptor, now)
             pause_s = max(self.interval_s + OVERDUE_S, RETRY_S * self.has_failed)
             if saved_at != seen or not self.interval_s or self.is_stopping:
                 seen, since = saved_at, now
@@ -183,7 +195,7 @@ class Guard:
                 stays = self.read_seconds("linger") or self.has_clients()
                 event = rules.LEAVE if stays else rules.LAST_LEAVE
                 if rules.may_remove(event, is_saved) and not self.gone():
-                    self.act("remove")
+                    self.act(*["expire"] if self.may_be_held else ["remove", self.inode])
                 sys.exit(not is_saved)
         self.forbid_starts(awaited=False, background=False)
         self.is_stopping = False
@@ -303,8 +315,20 @@ class Guard:
             time.sleep(RETRY_S)
         elif self.lock(KEEPING, fcntl.F_WRLCK):
             if not self.gone() and self.read_lifetime() == lifetime:
-                self.act("end", str(os.fstat(self.descriptor).st_ino))
+                self.act("end", self.inode)
             self.lock(KEEPING, fcntl.F_UNLCK)
+            if self.may_be_held:
+                self.pause_while_held()
+
+    def pause_while_held(self) -> None:
+        """Wait for the next check, which starts an interpreter, or until a process has attached."""
+        self.held_pause_s = min(2 * self.held_pause_s, HELD_PAUSE_MAX_S)
+        visits, check_at = header.count_visits(self.descriptor), _read_clock() + self.held_pause_s
+        while _read_clock() < check_at and not self.gone():
+            if self.has_clients() or header.count_visits(self.descriptor) != visits:
+                self.held_pause_s = POLL_S
+                return
+            time.sleep(POLL_S)
 
     def watch(self) -> None:
         """Watch the cluster until it has ended."""
@@ -313,12 +337,12 @@ class Guard:
             unit.file_lock(self.descriptor, unit.F_OFD_SETLKW, fcntl.F_WRLCK)
             self.lock(KEEPING, fcntl.F_UNLCK)
             is_deserted = self.deserted()
-            if is_deserted and self.interval_s:
+            if is_deserted and (self.interval_s or self.may_be_held):
                 self.save_and_end()
             elif is_deserted:
                 # A brief visit can restart the linger time before the command runs.
                 lingers = all(self.read_lifetime())
-                self.act("remove-expired" if lingers else "remove")
+                self.act(*["remove-expired"] if lingers else ["remove", self.inode])
             time.sleep(POLL_S)
 
 

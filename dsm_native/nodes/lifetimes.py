@@ -22,7 +22,6 @@ from dsm_native._lifetime.header import LINGER_MAX_S as LINGER_MAX_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import (
-    ABANDONED_S,
     LOCK_DESCRIPTOR,
     begin_nodes,
     has_guard,
@@ -180,11 +179,10 @@ def build_action_command(name: str) -> list[str]:
     return [interpreter(), "-P", "-m", "dsm_native._guard_actions", name]
 
 
-def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool = False) -> None:
+def ensure_guard(handle: Handle, *, starts: bool = False) -> None:
     """Start the guard (guard.py) of this process's unit, unless it has one or needs none.
 
     Args:
-        grace_s: How long the guard waits for a new participant after all were killed.
         starts: Whether this process may start workers, so that a stop needs a guard in any case.
     """
     is_needed = starts or has_schedule(handle) or sizes(handle)["linger"] / 1000 <= LINGER_MAX_S
@@ -194,8 +192,7 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool =
     if lacks_interpreter():
         _warn_of_bundle()
         return
-    if handle.name.endswith(attached.MP_PRIVATE):  # no restarted program can find it
-        grace_s = CHILD_START_S
+    grace_s = CHILD_START_S if handle.name.endswith(attached.MP_PRIVATE) else 0
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
     words = [
         interpreter(),

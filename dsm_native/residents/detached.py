@@ -87,6 +87,7 @@ class DetachedFuture(ResidentFuture[Result]):
         super().__init__(watcher.callbacks)
         self.id = task_id
         self._ledger = watcher.ledger
+        self._is_read = False
 
     def _poll(self, strict: bool = False) -> None:
         try:
@@ -116,6 +117,13 @@ class DetachedFuture(ResidentFuture[Result]):
             step = self._ledger.handle, "start the keeper of an awaited task", ensure_keeper
             run_step(*step, self._ledger, program_of(self.id), True)
         return super()._await_until(deadline)
+
+    def _await(self, timeout: Duration | None) -> None:
+        """Wait for `result` or `exception`, whose caller then has the outcome."""
+        super()._await(timeout)
+        if not self._is_read:
+            self._is_read = True
+            self._ledger.mark_read(self.id)
 
     def running(self) -> bool:
         """Return whether a node has started the task and not finished it."""

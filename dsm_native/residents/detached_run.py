@@ -47,6 +47,7 @@ def load_call(task_id: str) -> Loaded:
     for other, positions in call.inputs.items():
         outcome = ledger.read_outcome(other)
         assert outcome is not None  # the keeper has waited for it
+        ledger.mark_read(other)
         inputs += [(stored_names.loads(outcome[1]), [position]) for position in positions]
     args, kwargs = fill_inputs(args, kwargs, inputs)
     if call.memory_limit is not None:

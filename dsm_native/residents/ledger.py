@@ -4,6 +4,7 @@
     RECEIPTS  id -> `result_ttl`, from before the task is accepted until its outcome is stored
     CALLS     id -> a `Call`. Storing it accepts the task, and it is deleted after the outcome.
     RUNS      id -> the function's name, while the task runs. Only statistics read it.
+    READS     id -> None, once a program has the outcome. Unread outcomes hold the cluster.
 
 Each step is one compare-and-swap of the state, so a task has exactly one outcome:
 
@@ -39,6 +40,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.unit import read_stops
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.values import stored_names
@@ -59,6 +61,7 @@ STATES = OWN_REGIONS + "detached states"
 RECEIPTS = OWN_REGIONS + "detached receipts"
 CALLS = OWN_REGIONS + "detached calls"
 RUNS = OWN_REGIONS + "detached runs"
+READS = OWN_REGIONS + "detached reads"
 QUEUED, RUNNING, NO_SPACE = range(16, 19)  # beside the kinds of outcomes in futures.py
 RESTARTED = -2  # in `Pending.stops`: the latest attempt was in an earlier run of the cluster
 _NEXT_SWEEP = "next sweep"  # in SIGNALS: a monotonic time
@@ -135,6 +138,7 @@ class Ledger:
             cached_region(handle, name) for name in (STATES, RECEIPTS, CALLS, RUNS, SIGNALS)
         )
         self._process = process_self()
+        header.mark_held(handle.descriptor)
 
     def is_own(self) -> bool:
         """Return False in a forked child."""
@@ -269,6 +273,25 @@ class Ledger:
         """Return whether any task has no outcome yet."""
         return any(map(self.read_pending, self.unfinished()))
 
+    def mark_read(self, task_id: str) -> None:
+        """Record that an outcome need not hold the cluster any more."""
+        with contextlib.suppress(DSMError):  # it then does so until it expires
+            cached_region(self.handle, READS).put(task_id, None)
+
+    def _find_reads(self) -> Any:
+        return cached_region(self.handle, READS) if READS in self.handle.region_numbers() else ()
+
+    def has_unread_outcomes(self) -> bool:
+        """Return whether a result or an error has neither been read nor expired."""
+        now, reads = time.monotonic(), self._find_reads()
+        heads = (self._read_head(task_id) for task_id in self.states if task_id not in reads)
+        return any(
+            head
+            and head[0] not in (QUEUED, RUNNING, CANCELLED)
+            and _HEAD.unpack_from(head)[1] > now
+            for head in heads
+        )
+
     def _read_head(self, task_id: str) -> bytes:
         """Return the start of a state without copying a large outcome, or b"" if there is none."""
         try:
@@ -401,6 +424,9 @@ class Ledger:
                     swap(self.states, task_id, 0, _HEAD.pack(NO_SPACE, expires))
                     self._sweep_by(expires + _DELIVERY_S)
                 self.retire(task_id)
+        for task_id in (reads := self._find_reads()):
+            if task_id not in self.states:
+                discard(reads, task_id)
         for task_id in [*self.runs, *self.parts.holders]:
             if type(task_id) is str and self.read_pending(task_id) is None:
                 self.retire(task_id)

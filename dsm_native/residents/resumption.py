@@ -18,8 +18,8 @@ from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 from dsm_native._native.waiting import process_alive
-from dsm_native.checkpoints.schedule import has_other_clients
-from dsm_native.checkpoints.scope import HELD_PROGRAMS, has_held_tasks, saves_everything
+from dsm_native.checkpoints.schedule import has_other_clients, is_restored
+from dsm_native.checkpoints.scope import HELD_PROGRAMS, has_held_tasks
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes.launch import lacks_interpreter
 from dsm_native.nodes.lifetimes import request_nodes
@@ -144,6 +144,6 @@ def resume_before_leaving(handle: Handle) -> None:
 
 
 def _release_if_stranded(handle: Handle, is_own: bool) -> None:
-    # Without `data_dir`, the tasks would end with the cluster. They still have their own launch.
-    if not saves_everything(handle) or (is_own and not has_other_clients(handle)):
+    # Without a restore, the tasks would end with the cluster. They still have their own launch.
+    if not is_restored(handle) or (is_own and not has_other_clients(handle)):
         _release(handle, adopts=is_own)

@@ -1,7 +1,7 @@
 """Keeps new names out of a channel log while a backup reads the directory that holds it.
 
-Those names go to a second log next to the directory, which a start also reads. If the parent cannot
-be written, they stay in the cluster's memory. The next name or save after the backup moves them.
+Those names go to a second log next to the directory, which a start also reads. The next name or
+save after the backup moves them. If the parent cannot be written, the log grows during the backup.
 A name is appended to the log before it leaves the backlog, so a kill can only repeat it.
 """
 
@@ -14,24 +14,19 @@ from collections.abc import Iterator
 
 from dsm_native._base.beside import can_write_beside, name_beside
 from dsm_native._base.directory_lock import run_unless_backup
-from dsm_native._base.log import warn
 from dsm_native._base.threads import sleep
-from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.cluster.handle import Handle
-from dsm_native.exceptions import DSMError, KeyNotFoundError
-from dsm_native.regions.hidden import cached_region
+from dsm_native.exceptions import DSMError
 from dsm_native.sync.channel_log import ChannelLog
 
-_UNLOGGED = OWN_REGIONS + "unlogged channels"  # a region whose keys are the hashes of names
 _PAUSES_S = [0.0001 * 2**step for step in range(10)]  # until a busy lock counts as a backup
 
 
 class InnerLog(ChannelLog):
     """A log among the checkpoints, which does not change while a backup holds their lock."""
 
-    def __init__(self, handle: Handle, directory: str, token: int) -> None:
+    def __init__(self, directory: str, token: int) -> None:
         super().__init__(directory, token)
-        self._handle, self._has_met_backup = handle, False
+        self._has_met_backup = False
         self._beside = self._open_beside()
 
     def _open_beside(self) -> ChannelLog:
@@ -60,27 +55,18 @@ class InnerLog(ChannelLog):
                 return
             sleep(pause_s)
         self._has_met_backup = True
-        try:
-            self._postpone(number)
-        except (DSMError, OSError):  # a failed backup is noticed, and a lost name is not
+        if not self._postpone(number):  # a failed backup is noticed, and a lost name is not
             super().record(number)
         run_unless_backup(self._directory, append)  # a save may have just emptied the backlog
 
-    def _postpone(self, number: int) -> None:
-        if can_write_beside(self._directory):
-            if not self._beside.read_size():
-                self._beside = self._open_beside()
-            self._beside.record(number)
-            return
-        is_first = _UNLOGGED not in self._handle.region_numbers()
-        cached_region(self._handle, _UNLOGGED).put(number.to_bytes(8), None)
-        if is_first:
-            warn(
-                "cluster %r cannot record its new channels during a backup of %s, so their readers "
-                "can skip messages if it crashes before the next save; use a directory whose "
-                "parent is writable and on the same volume",
-                self._handle.name, self._directory,
-            )  # fmt: skip
+    def _postpone(self, number: int) -> bool:
+        with contextlib.suppress(DSMError, OSError):
+            if can_write_beside(self._directory):
+                if not self._beside.read_size():
+                    self._beside = self._open_beside()
+                self._beside.record(number)
+                return True
+        return False
 
     def _move_backlog(self) -> None:
         self._has_met_backup = False
@@ -90,14 +76,6 @@ class InnerLog(ChannelLog):
                     for number in numbers:
                         super().record(number)
                     os.unlink(self._beside.path)
-        try:
-            if _UNLOGGED in self._handle.region_numbers():
-                for key in list(region := cached_region(self._handle, _UNLOGGED)):
-                    super().record(int.from_bytes(key))
-                    with contextlib.suppress(KeyNotFoundError):
-                        region.delete(key)
-        except DSMError:
-            self.invalidate()
 
     def seal(self) -> None:
         """Flush all names. The caller holds the directory's lock."""

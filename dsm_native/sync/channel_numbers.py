@@ -42,8 +42,8 @@ def _read_counter(handle: Handle, name: str) -> int:
         return 0
 
 
-def _open_log(handle: Handle, path: str, token: int) -> ChannelLog:
-    return ChannelLog(path, token) if token & 1 else InnerLog(handle, path, token)
+def _open_log(path: str, token: int) -> ChannelLog:
+    return ChannelLog(path, token) if token & 1 else InnerLog(path, token)
 
 
 def continue_numbering(handle: Handle, saved_at: float) -> None:
@@ -57,7 +57,7 @@ def resume_log(handle: Handle, path: str, saved: object) -> None:
     match saved:
         case [int(token), int(size)] if 0 < token < 1 << 32:
             with contextlib.suppress(DSMError, OSError):  # all names then get the offset
-                if (names := _open_log(handle, path, token).read_names(size)) is not None:
+                if (names := _open_log(path, token).read_names(size)) is not None:
                     buckets: dict[int, bytearray] = defaultdict(bytearray)
                     for name in names:
                         buckets[name % _BUCKETS] += name.to_bytes(8)
@@ -78,7 +78,7 @@ def _read_numbering(handle: Handle) -> tuple[int, ChannelLog | None]:
     if (numbering := _numbering.peek(handle)) is None:
         path = header.read_directory(handle.descriptor)
         token = _read_counter(handle, _TOKEN) if path else 0
-        log = _open_log(handle, path, token) if token else None
+        log = _open_log(path, token) if token else None
         numbering = _read_counter(handle, _OFFSET), log
         _numbering.set(handle, numbering)
     return numbering

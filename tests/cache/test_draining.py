@@ -1,7 +1,9 @@
-"""The end of a cluster saves the write-back values of its tasks and actors, or warns."""
+"""The end of a cluster saves the write-back values of its tasks and actors, or raises."""
 
 import pytest
 from processes import run
+
+from dsm_native.cli.service import stop
 
 PROGRAM = """
 import pathlib, sys, dsm_native as dsm
@@ -27,7 +29,7 @@ OWNED, OPENED = "dsm.Cluster(1)", "dsm.open(name, nodes=1)"
 def test_value_is_saved(name, tmp_path, cluster, call, end):
     done = run(PROGRAM.format(cluster, call, end), name, str(tmp_path / "rows"))
     assert (tmp_path / "rows").read_text() == "row"
-    assert done.stderr.count("\n") == done.stderr.count("owner is killed") == (cluster == OWNED)
+    assert not done.stderr
 
 
 def test_removed_node_saves_its_values(name, tmp_path):
@@ -38,9 +40,11 @@ def test_removed_node_saves_its_values(name, tmp_path):
 
 
 @pytest.mark.parametrize(("cluster", "call"), [(OWNED, TASK), (OPENED, ACTOR)])
-def test_refused_value_gets_a_warning(name, tmp_path, cluster, call):
+def test_refused_value_is_an_error(name, tmp_path, cluster, call):
     done = run(PROGRAM.format(cluster, call, ""), name, str(tmp_path / "missing/rows"))
-    assert "cache 'c': 1 values were not saved" in done.stderr
+    assert (done.returncode, "1 values were not saved" in done.stderr) == (1, True)
+    if cluster == OPENED:
+        stop(name, checkpoint=False)
 
 
 def test_slow_save_does_not_count_toward_the_removal_timeout(name, tmp_path):

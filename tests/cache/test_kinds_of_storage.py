@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import errno
 import pickle
 import shutil
 import sqlite3
@@ -104,8 +103,7 @@ def test_background_saves_see_no_context_variable_of_a_caller(shared, label):
         cache["key"] = 1
         eventually(lambda: seen, "the value is saved")
 
-    with pytest.warns(RuntimeWarning, match="no process saves"):
-        contextvars.copy_context().run(serve)
+    contextvars.copy_context().run(serve)
     assert seen == [None]
 
 
@@ -179,18 +177,6 @@ def test_redis_store_preserves_keys_and_values(shared, label, url):
     cache.clear()
     assert cache.get_many([*items, "gone"], "none") == [*items.values(), "none"]
     assert pickle.loads(client.get("another's")) == {"a": 1}
-
-
-def test_failure_to_start_a_standby_is_reported(shared, monkeypatch):
-    def refuse(*_arguments):
-        raise OSError(errno.EMFILE, "Too many open files")
-
-    local = threading.Lock()
-    with pytest.warns(RuntimeWarning, match="no process saves.*picklable backing store"):
-        shared.cache("unpicklable", save=lambda *_: local, write="back")
-    monkeypatch.setattr("dsm_native.nodes.standby.file_lock", refuse)
-    with pytest.warns(RuntimeWarning, match="no process saves.*Too many open files"):
-        shared.cache("no descriptors", save=print, write="back")
 
 
 FORKED = """

@@ -641,7 +641,7 @@ def test_linger_does_not_end_a_cluster_that_runs_until_it_is_stopped(site, caplo
     stale_segments.clean_expired()
     with dsm.open(site) as cluster:
         assert cluster["opened"] == 3
-    assert caplog.text.count("is ignored") == 2
+    assert not caplog.records
 
 
 def test_numbers_in_settings_may_be_strings(site, configure):

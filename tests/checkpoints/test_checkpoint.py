@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import os
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native import cli
+from dsm_native.checkpoints import directory
 
 
 def state(cluster):
@@ -246,8 +248,10 @@ def test_checkpoints_are_taken_at_intervals_and_at_close(path):
 def test_periodic_checkpoint_is_listed_while_it_keeps_failing(tmp_path, monkeypatch):
     monkeypatch.setattr("dsm_native._base.background.PERSISTS_S", 0)
     blocked = tmp_path / "file"
-    blocked.touch()
     with dsm.Cluster(1, stripes=16, checkpoint_interval=0.01, checkpoint_path=blocked) as cluster:
+        with directory.locked(str(blocked), math.inf):
+            blocked.rename(tmp_path / "away")
+            blocked.touch()
 
         def list_steps():
             return [failure["step"] for failure in cluster.stats()["background_failures"]]
@@ -257,13 +261,17 @@ def test_periodic_checkpoint_is_listed_while_it_keeps_failing(tmp_path, monkeypa
         eventually(lambda: not list_steps(), "a checkpoint succeeds")
 
 
-def test_failed_periodic_checkpoint_causes_a_warning(tmp_path):
+def test_failed_final_checkpoint_raises_and_leaves_no_cluster_open(name, tmp_path):
     blocked = tmp_path / "file"
-    blocked.write_text("not a directory")
-    with pytest.warns(RuntimeWarning, match="not a directory"):
-        dsm.Cluster(
-            nodes=1, stripes=16, checkpoint_interval=100, checkpoint_path=str(blocked)
-        ).close()
+    settings = {"stripes": 16, "checkpoint_interval": 100, "checkpoint_path": blocked}
+    cluster = dsm.Cluster(1, name=name, **settings)
+    blocked.rename(tmp_path / "away")
+    blocked.touch()
+    with pytest.raises(dsm.DSMError, match="not a directory"):
+        cluster.close()
+    assert cluster.closed
+    with pytest.raises(OSError, match="could never be saved"):
+        dsm.Cluster(1, **settings)
 
 
 @pytest.mark.parametrize(

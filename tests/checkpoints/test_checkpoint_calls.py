@@ -13,7 +13,7 @@ import warnings
 
 import pytest
 from children import Child, forever
-from processes import await_removal, eventually, fresh_name
+from processes import eventually
 
 import dsm_native as dsm
 from dsm_native.checkpoints import directory, timer
@@ -135,20 +135,6 @@ def test_file_with_trailing_bytes_does_not_verify(tmp_path):
     with open(tmp_path / "file", "rb") as file, dsm.restore(file) as cluster:
         assert file.read() == b"\0"  # a stream may be a part of something longer
         assert cluster["key"] == 1
-
-
-def test_warning_raised_as_an_error_leaves_no_cluster_open(tmp_path):
-    (tmp_path / "file").write_text("not a directory")
-    name = fresh_name()
-    cluster = dsm.Cluster(
-        1, name=name, checkpoint_interval=math.inf, checkpoint_path=str(tmp_path / "file")
-    )
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        with pytest.raises(RuntimeWarning, match="not a directory"):
-            cluster.close()
-    assert cluster.closed
-    await_removal(name)
 
 
 def test_timer_continues_after_any_failed_checkpoint(path, monkeypatch):

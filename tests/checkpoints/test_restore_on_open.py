@@ -18,7 +18,7 @@ import dsm_native as dsm
 from dsm_native import cli
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.cluster.file_holders import has_running_holder
-from dsm_native.checkpoints.schedule import end_as_visitor
+from dsm_native.cluster.expiry import end_as_guard
 from dsm_native.cluster.restore import Loader
 from dsm_native.cluster.settings import ClusterSettings
 
@@ -156,10 +156,10 @@ def test_invalid_settings_are_refused(name, start, path):
         dsm.open(name, restore=True)
 
 
-def test_cluster_that_was_created_without_restore_causes_a_warning(name, start, caplog):
+def test_cluster_that_was_created_without_restore_is_refused(name, start):
     count_start(start)
-    with dsm.open(name, stripes=16), start():
-        assert "created without restore=True" in caplog.text
+    with dsm.open(name, stripes=16), pytest.raises(dsm.UsageError, match="created without"):
+        start()
 
 
 def find_ready_guards(name):
@@ -203,7 +203,7 @@ cluster["starts"] = 5
 shutil.rmtree({str(path)!r})
 pathlib.Path({str(path)!r}).touch()  # in place of the directory
 """
-    assert run(source, name).returncode == 0
+    assert run(source, name).returncode == 1
     eventually(lambda: find_savers(name), "the guard tries to save")
     eventually(lambda: not find_savers(name), "that attempt fails")
     dsm.Cluster(nodes=1, stripes=16).close()  # it sweeps
@@ -215,7 +215,7 @@ pathlib.Path({str(path)!r}).touch()  # in place of the directory
 
 def test_guard_ends_no_later_cluster_of_the_same_name(name, start):
     with start() as cluster:
-        end_as_visitor(name, os.fstat(cluster._handle.descriptor).st_ino + 1)
+        end_as_guard(name, os.fstat(cluster._handle.descriptor).st_ino + 1)
         assert cluster.default.add("starts") == 1
 
 

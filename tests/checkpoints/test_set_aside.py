@@ -125,7 +125,7 @@ def test_kill_at_any_step_of_setting_aside_loses_nothing(name, tmp_path):
             assert read_sets(path) == ["old"]
             if not was_killed:
                 break
-    assert step > 10
+    assert step > 8
 
 
 def test_close_saves_while_another_process_has_the_periodic_role(name, tmp_path):

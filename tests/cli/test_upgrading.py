@@ -15,7 +15,7 @@ import dsm_native as dsm
 from dsm_native._base import stale_segments
 from dsm_native._lifetime.header import DETACHED
 from dsm_native._native.checkpoints.frames import hash64
-from dsm_native.checkpoints import checkpoint, directory, frames
+from dsm_native.checkpoints import directory, frames
 from dsm_native.cli import service
 
 # Stands in for a node of another release. It uses only the parts that all layouts share.
@@ -86,14 +86,15 @@ def test_nodes_of_another_layout_that_hang_are_killed(name, other_node, monkeypa
 
 
 @pytest.mark.sweep
-def test_only_clean_removes_an_unattended_cluster_of_another_layout(name):
+def test_only_stop_removes_an_unattended_cluster_of_another_layout(name):
     create_other_layout(name, 9)
     stale_segments.clean_expired()  # runs whenever a cluster is created
     with pytest.raises(dsm.LayoutError, match=f"dsm stop {name}"):
         dsm.Cluster(nodes=1, name=name).close()
     assert "another release (segment layout 9)" in command("ls").stdout
+    dsm.clean()
     assert len(segments_of(name)) == 3
-    assert len([segment for segment in dsm.clean() if name in segment]) == 3
+    service.stop(name)
     assert segments_of(name) == []
 
 
@@ -126,7 +127,7 @@ def test_a_newer_checkpoint_is_refused_as_newer_and_kept(cluster, tmp_path, monk
     cluster.checkpoint(tmp_path)
     stream = io.BytesIO()
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint, "FORMAT", frames.FORMAT + 1)
+        patch.setattr(frames, "FORMAT", frames.FORMAT + 1)
         cluster.checkpoint(stream)
         cluster.checkpoint(tmp_path, full=True)
     body = json.dumps({"format": frames.FORMAT + 1, "unknown": []}).encode()

@@ -137,8 +137,11 @@ class Machine:
         self.launch(self.describe_open(), user=0)[0].communicate()
 
     def run_other_cluster(self):
-        child, _ = self.launch(self.describe_open("blog"))
-        self.write(child, -1)
+        child, orders = self.launch(self.describe_open("blog"))
+        if self.setting == "data_dir":
+            self.write(child, -1)
+        else:
+            assert orders is None, "the directory belongs to the service"
         child.communicate()
 
     EVENTS = (

@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import threading
-from functools import partial
 
 import psutil
 import pytest
@@ -21,8 +20,6 @@ import dsm_native as dsm
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import sizes
 from dsm_native.cli import service
-from dsm_native.cluster import opening
-from dsm_native.nodes import lifetimes
 
 
 def small(name, **settings):
@@ -93,14 +90,14 @@ def test_killed_creators_block_no_other_process(name):
         await_removal(name)
 
 
-def test_data_of_killed_processes_is_available_to_the_next_one(name):
+def test_data_of_killed_processes_lingers_for_the_next_one(name):
     with Child(
-        lambda send: (small(name).default.put("k", 1), send("put"), signal.pause())
+        lambda send: (small(name, linger=600).default.put("k", 1), send("put"), signal.pause())
     ) as child:
         child.receive()
     with dsm.Cluster(nodes=1, stripes=64):
         pass  # the start of another one removes nothing of it
-    with small(name) as cluster:
+    with small(name, linger=0) as cluster:
         assert cluster["k"] == 1
         assert cluster.check().clean
     await_removal(name)
@@ -236,13 +233,11 @@ def guards(name):
 
 
 @pytest.mark.sweep
-def test_abandoned_cluster_is_removed_completely(name, monkeypatch):
-    monkeypatch.setattr(opening, "ensure_guard", partial(lifetimes.ensure_guard, grace_s=1))
+def test_abandoned_cluster_is_removed_completely(name):
     with Child(lambda send: (small(name), send("in"), signal.pause())) as child:
         child.receive()
         eventually(lambda: guards(name), "somebody sees to it")
-    # Another cluster that starts just now finds this one deserted, and gives it the usual time.
-    await_removal(name, lifetimes.ABANDONED_S + 30)
+    await_removal(name)
     eventually(lambda: not guards(name), "and ends")
 
 
@@ -300,7 +295,7 @@ def test_a_forked_child_that_asks_for_checkpoints_takes_them(name, tmp_path):
             signal.pause()
 
     with (
-        small(name, checkpoint_interval=3600, checkpoint_path=tmp_path / "parent's"),
+        small(name, checkpoint_interval=3600, checkpoint_path=tmp_path),
         Child(work) as child,
     ):
         assert child.receive() == "saved"

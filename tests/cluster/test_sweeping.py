@@ -79,9 +79,3 @@ def test_detached_cluster_without_processes_gets_no_end_time(name):
     with open(f"{FOLDER}/{control_of(name)}", "rb") as file:
         assert header.read_seconds(file.fileno(), "ends") == 0
     service.stop(name)
-
-
-def test_owner_that_replaces_a_lingering_cluster_says_so(name, caplog):
-    dsm.open(name, stripes=16, linger=None).close()
-    dsm.Cluster(1, name=name).close()
-    assert "deletes the data" in caplog.text

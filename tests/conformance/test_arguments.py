@@ -28,11 +28,6 @@ def test_a_task_refuses_a_region_that_does_not_place_it(shared, region):
     assert shared.submit(total, 2024, near="key", region=region).result() == "north 2024"
 
 
-def test_a_harmless_setting_without_effect_is_reported(name):
-    with dsm.open(name, lock_timeout=5), pytest.warns(RuntimeWarning, match="7 has no effect"):
-        dsm.open(name, lock_timeout=7).close()
-
-
 async def ignore(_):
     pass
 

@@ -20,7 +20,6 @@ from small_shm import run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native.nodes.lifetimes import ABANDONED_S
 
 FORK = mp.get_context("fork")
 METHODS = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
@@ -133,7 +132,7 @@ if __name__ == "__main__":
         f"import runpy; runpy.run_path({str(script)!r}, None, '__main__')"
     ).stdout.split()
     assert value == "kept"
-    await_removal(name, ABANDONED_S / 2)
+    await_removal(name)
 
 
 def test_map_invents_no_results_for_items_that_only_len_counts():

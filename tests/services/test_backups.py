@@ -312,8 +312,7 @@ def test_service_keeps_its_data_when_it_changes_the_setting(name, tmp_path, is_r
     for count, saving in enumerate([first, second, second], 1):
         with dsm.open(name, stripes=16, checkpoint_interval=3600, **saving) as cluster:
             assert cluster.default.add("orders") == count
-    (record,) = caplog.records
-    assert re.search(f"state of {TIME} .* from {tmp_path}", record.getMessage())
+    assert not caplog.records
 
 
 def test_data_dir_ignores_the_checkpoints_of_another_cluster_beside_it(name, tmp_path):
@@ -429,11 +428,10 @@ def test_sweep_spares_another_layout_that_appears_after_its_listing(backed_up, n
     assert read_state(name) == rules.UNSAVED
 
 
-def test_stop_of_another_layout_reports_unsaved_writes(backed_up, name, caplog):
+def test_stop_of_another_layout_discards_unsaved_writes(backed_up, name):
     backed_up.kill_after_order()
     backed_up.change_layout()
     assert main(["stop", name]) == 0
-    assert "final checkpoint was skipped" in caplog.text
     assert backed_up.order() == 5
 
 

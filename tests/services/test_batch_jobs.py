@@ -15,8 +15,9 @@ from units import unit_fixture  # noqa: F401
 import dsm_native as dsm
 from dsm_native._base.jobs import find_job
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.unit import is_locked
 from dsm_native._lifetime import header
-from dsm_native.cluster import abandonment
+from dsm_native.cluster import expiry
 
 JOB = """
 import sys, time, dsm_native as dsm
@@ -69,38 +70,31 @@ def test_only_tasks_of_another_job_are_refused(start, unit):
 
 
 @pytest.mark.parametrize(
-    ("linger", "later_s", "job", "warns"),
-    [
-        (0, 0, "70", False),
-        (0, 0, "71", True),
-        (0, 3 * 3600, "70", True),
-        (600, 90, "71", False),
-        (None, 3 * 3600, "71", False),
-    ],
+    ("linger", "later_s", "runs"), [(0, 0, None), (600, 90, 1), (600, 700, None), (None, 9999, 1)]
 )
-def test_resuming_a_killed_job_warns_if_its_cluster_should_be_gone(
-    start, unit, name, monkeypatch, caplog, linger, later_s, job, warns
+def test_job_inherits_the_data_of_a_killed_one_only_within_linger(
+    start, unit, name, monkeypatch, linger, later_s, runs
 ):
     start(HANG, linger=linger)
     unit.expect("running")
     unit.kill()
     with open(f"{FOLDER}/{control_of(name)}") as control:
-        is_locked = partial(abandonment.is_locked, control.fileno(), 0, header.GUARDED + 1)
-        eventually(lambda: not is_locked(), "the kernel has released the job's locks")
-    monkeypatch.setenv("SLURM_JOB_ID", job)
+        has_locks = partial(is_locked, control.fileno(), 0, header.GUARDED + 1)
+        eventually(lambda: not has_locks(), "the kernel has released the job's locks")
     clock = type("Clock", (), {"monotonic": lambda: time.monotonic() + later_s})
-    monkeypatch.setattr(abandonment, "time", clock)
+    monkeypatch.setattr(expiry, "time", clock)
     with dsm.open(name) as cluster:
-        assert cluster["runs"] == 1
-    assert caplog.text.count(f"`dsm stop {name}`") == warns
-    assert ("3 hours ago" in caplog.text) == bool(warns and later_s)
+        assert cluster.default.get("runs") == runs
 
 
-def test_age_of_a_cluster_counts_from_the_end_of_its_use(name):
-    with dsm.open(name, stripes=16) as cluster:
-        read = partial(header.read_last_use, cluster._handle.descriptor, b"")
+@pytest.mark.parametrize("join", [dsm.open, dsm.attach])
+def test_client_without_a_guard_records_its_use(name, monkeypatch, join):
+    monkeypatch.setattr("dsm_native.cluster.opening.ensure_guard", id)
+    with dsm.open(name, stripes=16) as first, join(name) as cluster:
+        first.close()
+        read = partial(header.read, cluster._handle.descriptor, "used_at")
         opened = read()
-        eventually(lambda: read() > opened, "the guard has seen the client")
+        eventually(lambda: read() > opened, "the client has recorded a later time")
 
 
 def run_isolated(name, settings, source, is_elsewhere):

@@ -53,14 +53,18 @@ def test_service_saves_all_keys_behind_a_corrupt_page_map(
         assert [cluster[key] for key in keys] == keys
 
 
-@pytest.mark.filterwarnings("ignore:checkpoint of cluster")
 @pytest.mark.parametrize(
     ("recovery", "message"), [("takeover", "without corrupt objects"), ("none", "is corrupt")]
 )
 def test_save_reports_a_corrupt_value(unit, name, tmp_path, caplog, recovery, message):
     settings = {"checkpoint_interval": 3600, "recovery": recovery, "scrub_bytes_per_s": 0}
-    with dsm.Cluster(1, 1, name, checkpoint_path=tmp_path, **settings) as cluster:
-        cluster["state"] = b"ordered" * 20
-        assert Segment(name, 0).flip_all(b"ordered" * 20)
-    assert message in caplog.text
+    cluster = dsm.Cluster(1, 1, name, checkpoint_path=tmp_path, **settings)
+    cluster["state"] = b"ordered" * 20
+    assert Segment(name, 0).flip_all(b"ordered" * 20)
+    if recovery == "none":
+        with pytest.raises(dsm.DSMError, match=message):
+            cluster.close()
+    else:
+        cluster.close()
+        assert message in caplog.text
     assert any(tmp_path.glob("*.json")) == (recovery != "none")

@@ -152,10 +152,11 @@ def test_new_directory_forgets_the_names_of_the_removed_one(start, name, tmp_pat
 
 
 @contextlib.contextmanager
-def backing_up(path, mode=fcntl.LOCK_EX):
+def backing_up(path, mode=fcntl.LOCK_EX, may_grow=None):
     def list_entries():
         return {
-            one: (one.stat().st_size, one.stat().st_ctime_ns) for one in [path, *path.iterdir()]
+            one: (one.stat().st_size, one.stat().st_ctime_ns)
+            for one in {path, *path.iterdir()} - {may_grow}
         }
 
     with open(path / "lock") as lock:
@@ -172,13 +173,14 @@ def test_backup_sees_no_change_and_loses_no_name(
 ):
     for module in channel_backlog, channel_numbers:
         monkeypatch.setattr(module, "can_write_beside", lambda _: has_parent)
+    log = tmp_path / name / "channels"
     with start() as cluster:
         for earlier, during in "ab", "cd":
             cluster.channel(earlier).put("line")
-            with backing_up(tmp_path / name, mode):
+            with backing_up(tmp_path / name, mode, None if has_parent else log):
                 assert cluster.channel(during).put("line") == 1
     assert not [*tmp_path.glob(".*.backlog")]
-    assert caplog.text.count("cannot record its new channels") == (not has_parent)
+    assert not caplog.records
     reboot(monkeypatch)
     assert list_new(start, *"abcde") == ["e"]
 

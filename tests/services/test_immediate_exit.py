@@ -40,7 +40,7 @@ def write_array(then):
 ANNOUNCE_WAIT = """
 join = immediate_exit._Save._join
 def announce(save, *given):
-    if save._paths == [f"{folder}/{name}"]:
+    if save._path == f"{folder}/{name}":
         os.write(1, b"waiting\\n")
     join(save, *given)
 immediate_exit._Save._join = announce
@@ -107,8 +107,7 @@ def test_container_that_stops_during_a_backup_loses_nothing(run_container, unit,
     assert restart(name, tmp_path) == read_orders(path) == 4
     assert [*tmp_path.glob(".*.pending"), *path.glob("set-aside")] == []
     unit.await_end()
-    (line,) = unit.log.splitlines()
-    assert line.endswith(f"copy all of {tmp_path}")
+    assert not unit.log
 
 
 WAITING_SAVE = """
@@ -188,28 +187,19 @@ def test_lost_value_is_refilled_from_the_pending_writes(run_container, name, tmp
         assert copy["state"] == b"shipped" * 20
 
 
-def test_last_client_reports_what_another_left_pending(run_container, unit, name, tmp_path):
-    with backing_up(tmp_path / name):
-        run_container(
-            "immediate_exit.STALL_S = 3600; immediate_exit._may_be_last = lambda _: False"
-        )
-        run_container("")
-    unit.await_end()
-    assert unit.log.count(f"copy all of {tmp_path}") == 1
-
-
 IMPATIENT_INIT = """
 immediate_exit._is_init = lambda: True
 wait = immediate_exit._Save.wait
-immediate_exit._Save.wait = lambda it, last: it._paths == [f"{folder}/{name}"] or wait(it, last)
+immediate_exit._Save.wait = lambda it, last: it._path == f"{folder}/{name}" or wait(it, last)
 """
 
 
-def test_init_whose_wait_expires_reports_pending_writes(run_container, unit, name, tmp_path):
+def test_init_whose_wait_expires_leaves_pending_writes(run_container, unit, name, tmp_path):
     with backing_up(tmp_path / name):
         run_container(IMPATIENT_INIT)
     unit.await_end()
-    assert unit.log.count(f"copy all of {tmp_path}") == 1
+    assert not unit.log
+    assert restart(name, tmp_path) == 1
 
 
 def test_copy_of_the_parent_has_the_pending_writes(stopped, name, tmp_path_factory, caplog):
@@ -264,9 +254,9 @@ def test_last_client_waits_for_a_backup(start, unit, name, tmp_path, cause):
     assert (read_orders(tmp_path / name), [*tmp_path.glob(".*.pending")]) == (1, [])
 
 
-def test_exit_that_cannot_save_in_a_container_warns(start, unit):
+def test_exit_that_cannot_save_in_a_container_logs_an_error(start, unit):
     assert start(OWN_LOCKS["array"], "container").wait(TIMEOUT_S) == 7
-    unit.expect("os._exit cannot save")
+    unit.expect("is locked at os._exit")
 
 
 def test_exit_saves_despite_its_own_lock_of_the_directory(start, name, tmp_path):

@@ -15,8 +15,10 @@ import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of, read_state
 from dsm_native._base.unit import is_locked
 from dsm_native._lifetime import header, rules
-from dsm_native.checkpoints import latest
+from dsm_native.checkpoints import latest, schedule
+from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cli import main
+from dsm_native.cluster.expiry import end_if_expired
 
 SERVICE = """
 import os, sys, time, dsm_native as dsm
@@ -64,8 +66,8 @@ class Service:
         else:
             eventually(self.is_saved, "the guard saves")
 
-    def abandon(self):
-        self.start()
+    def abandon(self, **settings):
+        self.start(**settings)
         self.unit.kill()
 
     def interval(self):
@@ -83,7 +85,7 @@ class Service:
     def leave(self, **settings):
         self.start(**settings)
         (self.folder / "leave").touch()
-        assert self.child.wait() == 0
+        assert self.child.wait() == self.fails
         if self.fails:
             self.unit.expect(f"dsm stop {self.name} --no-checkpoint")
 
@@ -108,10 +110,13 @@ class Service:
             eventually(lambda: time.monotonic() > ends, "the cluster expires")
         clean_expired()
 
-    def replace(self):
-        self.abandon()
-        with pytest.raises(dsm.ClusterExistsError) if self.fails else contextlib.nullcontext():
-            dsm.Cluster(1, name=self.name, stripes=16).close()
+    def reopen(self):
+        self.abandon(linger=0)
+        with open(f"{FOLDER}/{control_of(self.name)}", "rb") as file:
+            eventually(lambda: not is_locked(file.fileno(), header.KEEPING), "the lock is free")
+        with contextlib.closing(attach_reader(self.name)) as handle:
+            del schedule._open_region(handle)[schedule._SCHEDULE]  # as without `restore=True`
+        end_if_expired(self.name, rules.REOPEN)
 
     def stop(self):
         self.abandon()
@@ -146,9 +151,12 @@ def test_unused_cluster_counts_as_saved_until_a_process_attaches(unit, name, tmp
 def test_offsets_match_the_core():
     slot = "dsm_participant_shm"
     values = {f"sizeof({slot})": header.SLOT.size, "DSM_PAGE_BYTES": header.SLOTS_OFFSET}
-    values[f"(sizeof(dsm_control_shm) <= {header.LAST_JOB_OFFSET})"] = 1
-    assert header.LAST_USE_OFFSET + 8 == latest.OFFSET
-    for field, (offset, size) in header.FIELDS.items():
+    fields = dict(header.FIELDS)
+    core = (ROOT / "csrc/node/lifetime.c").read_text()
+    for field in "held", "used_at":
+        assert f"#define {field.upper()}_OFFSET {fields.pop(field)[0]}u" in core
+    assert sum(header.FIELDS["used_at"]) == latest.OFFSET
+    for field, (offset, size) in fields.items():
         values[f"offsetof(dsm_control_shm, {field})"] = offset
         values[f"sizeof(((dsm_control_shm *)0)->{field})"] = size
     offsets = header.SLOT.unpack(bytes(range(header.SLOT.size)))

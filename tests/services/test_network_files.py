@@ -74,22 +74,14 @@ def test_records_of_any_size_never_overlap_and_the_file_stays_level(hidden, tmp_
     assert (tmp_path / ".nfs01").stat().st_size < 1_000_000
 
 
-@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, None])
-def test_open_says_once_that_a_directory_without_locks_is_not_saved(
-    name, tmp_path, monkeypatch, caplog, code
-):
+@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS])
+def test_open_refuses_a_directory_without_locks(name, tmp_path, monkeypatch, code):
     def refuse(descriptor, _command):
         if Path(f"/proc/self/fd/{descriptor}").resolve().is_relative_to(tmp_path):
             raise OSError(code, os.strerror(code))
 
-    with monkeypatch.context() as patch:
-        if code:
-            patch.setattr("fcntl.flock", refuse)
-        cluster = dsm.open(name, stripes=16, data_dir=tmp_path, checkpoint_interval=3600)
-        dsm.open(name, data_dir=tmp_path, checkpoint_interval=3600).close()
-        if code:
-            with pytest.raises(OSError, match="local_lock=flock") as caught:
-                cluster.checkpoint(tmp_path / "other")
-            assert caught.value.errno == code
-    cluster.close()
-    assert len(caplog.records) == caplog.text.count("local_lock=flock") == bool(code)
+    monkeypatch.setattr("fcntl.flock", refuse)
+    for saving in {"data_dir": tmp_path}, {"checkpoint_path": tmp_path / "other"}:
+        with pytest.raises(OSError, match="local_lock=flock") as caught:
+            dsm.open(name, stripes=16, checkpoint_interval=3600, **saving)
+        assert caught.value.errno == code

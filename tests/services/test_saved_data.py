@@ -312,21 +312,19 @@ def test_program_and_its_children_see_the_default_action(name, tmp_path):
         assert signal.signal(signal.SIGTERM, previous) is signal.SIG_DFL
 
 
-def test_second_cluster_leaves_the_directory_to_the_first(name, tmp_path, caplog):
-    with resume(name, checkpoint_path=tmp_path) as first:
-        first["orders"] = 100
-        assert order(resume(name + "b", checkpoint_path=tmp_path)) == 1
-    assert f"belongs to cluster {name!r}" in caplog.text
-    assert order(resume(name + "b", checkpoint_path=tmp_path)) == 2
-    assert order(start(name + "c", checkpoint_path=tmp_path)) == 1
-    assert order(resume(name, checkpoint_path=tmp_path)) == 101
-    with dsm.restore(tmp_path, 1, name=name + "d") as copy:
-        assert copy["orders"] == 101
+@pytest.mark.parametrize("join", [start, resume])
+def test_directory_of_another_cluster_is_refused(name, tmp_path, join):
+    order(resume(name, checkpoint_path=tmp_path))
+    with pytest.raises(dsm.UsageError, match=f"belongs to cluster {name!r}"):
+        join(name + "b", checkpoint_path=tmp_path)
+    assert order(resume(name, checkpoint_path=tmp_path)) == 2
 
 
-def test_renamed_cluster_continues_with_a_warning(name, tmp_path, caplog):
-    assert [order(resume(name + end, checkpoint_path=tmp_path)) for end in "abc"] == [1, 2, 3]
-    assert caplog.text.count("starts with the data that cluster") == 2
+def test_cluster_continues_where_an_earlier_release_has_saved_it(name, tmp_path):
+    order(resume(name, checkpoint_path=tmp_path))
+    for _ in range(2):
+        order(resume(name + "b", checkpoint_path=tmp_path / "clusters" / f"{name}b"))
+    assert order(resume(name + "b", checkpoint_path=tmp_path)) == 3
     assert read_saved(tmp_path) == 1
 
 
@@ -338,73 +336,14 @@ def test_explicit_checkpoints_of_another_cluster_prune_nothing(name, tmp_path):
     assert list(map(read_saved, tmp_path.glob("set-aside/*"))) == [1]
 
 
-def test_second_directory_gets_copies_and_the_first_stays(name, tmp_path, caplog):
-    with resume(name, checkpoint_path=tmp_path / "a") as cluster:
-        order(resume(name, checkpoint_path=tmp_path / "b"))
+@pytest.mark.parametrize("join", [start, resume])
+def test_second_directory_is_refused(name, tmp_path, join):
+    with join(name, checkpoint_path=tmp_path / "a") as cluster:
+        with pytest.raises(dsm.UsageError, match="it is running with"):
+            join(name, checkpoint_path=tmp_path / "b")
         cluster["orders"] = 2
-    assert "only gets copies" in caplog.text
-    assert read_saved(tmp_path / "a") == read_saved(tmp_path / "b") == 2
-    with resume(name, checkpoint_path=tmp_path / "c"), pytest.raises(dsm.UsageError, match="stop"):
-        resume(name, checkpoint_path=tmp_path / "a")
-
-
-def order_in_both(name, first, second):
-    with resume(name, checkpoint_path=first):
-        return order(resume(name, checkpoint_path=second))
-
-
-@pytest.mark.parametrize("folders", ["ab", "ba"])
-def test_second_directory_is_accepted_again_after_restarts(name, tmp_path, folders):
-    order_in_both(name, tmp_path / "a", tmp_path / "b")
-    service, script = (tmp_path / one for one in folders)
-    for expected in (3, 5):
-        order(resume(name, checkpoint_path=service))
-        assert order_in_both(name, service, script) == expected
-    assert read_saved(service) == read_saved(script) == 5
-
-
-@pytest.mark.parametrize("cause", ["service ran alone", "copy failed", "copy was removed"])
-def test_service_refuses_a_cluster_from_an_outdated_copy(name, tmp_path, cause):
-    service, script, away = (tmp_path / one for one in "abc")
-    with resume(name, checkpoint_path=service) as cluster:
-        order(resume(name, checkpoint_path=script))
-        cluster["orders"] = 2
-        if cause == "copy failed":
-            script.rename(away)
-            script.touch()
-    if cause == "copy failed":
-        script.unlink()
-        away.rename(script)
-    elif cause == "copy was removed":
-        script.rename(away)
-    else:
-        order(resume(name, checkpoint_path=service))
-    with pytest.raises(dsm.UsageError, match="it is running with"):
-        order_in_both(name, script, service)
-
-
-def test_kill_between_two_directories_does_not_roll_the_service_back(name, tmp_path):
-    service, script = tmp_path / "a", tmp_path / "b"
-    source = """
-import os, sys, dsm_native as dsm
-from dsm_native.checkpoints import schedule, timer
-name, *paths = sys.argv[1:]
-for path in paths:
-    cluster = dsm.open(name, checkpoint_path=path, checkpoint_interval=3600, restore=True)
-cluster["orders"] = 1
-schedule.save_if_scheduled(cluster._handle)
-cluster["orders"] = 2
-save = timer.save
-timer.save = lambda *args, **options: (save(*args, **options), os.kill(os.getpid(), 9))
-schedule.save_if_scheduled(cluster._handle)
-"""
-    with resume(name, checkpoint_path=service):
-        assert run(source, name, str(service), str(script)).returncode == -signal.SIGKILL
-        assert main(["stop", name, "--no-checkpoint"]) == 0
-    assert (read_saved(service), read_saved(script)) == (2, 1)
-    with pytest.raises(dsm.UsageError, match="it is running with"):
-        order_in_both(name, script, service)
-    assert order(resume(name, checkpoint_path=service)) == 3
+    assert read_saved(tmp_path / "a") == 2
+    assert not (tmp_path / "b").exists()
 
 
 def test_opener_cannot_lengthen_the_interval_of_a_service(name, tmp_path):
@@ -454,28 +393,19 @@ def test_checkpoints_continue_with_a_client_that_only_attaches(unit, name, tmp_p
         eventually(lambda: read_saved(tmp_path), "the guard saves")
 
 
-def test_cluster_outlives_an_owner_whose_disk_is_full(name, tmp_path, monkeypatch, caplog):
+def test_cluster_outlives_an_owner_whose_disk_is_full(name, tmp_path, monkeypatch):
     def fail(*_):
         raise OSError(errno.ENOSPC, "full")
 
     monkeypatch.setattr(timer, "write_generation", fail)
-    with pytest.warns(RuntimeWarning, match="full"):
+    with pytest.raises(OSError, match="full; the cluster stays in memory"):
         order(dsm.Cluster(1, name=name, checkpoint_path=tmp_path, checkpoint_interval=3600))
-    assert "stays in memory" in caplog.text
     eventually(lambda: not segments_of(name), "the guard saves and removes it")
     assert read_saved(tmp_path) == 1
 
 
-def test_restore_names_once_what_it_does_not_save(name, tmp_path, caplog):
-    for saving in [{"data_dir": tmp_path}] + [{"checkpoint_path": tmp_path / "old"}] * 2:
-        with resume(name, **saving) as cluster:
-            cluster.queue("mails").put(cluster.counter("number").add())
-        assert len(caplog.records) == ("data_dir" not in saving)
-    assert "queue 'mails', counter 'number'" in caplog.text
-
-
 @pytest.mark.usefixtures("unit")
-def test_operator_sees_the_directory_and_the_age(name, tmp_path, capsys, caplog):
+def test_operator_sees_the_directory_and_the_age(name, tmp_path, capsys):
     django = pytest.importorskip("dsm_native.django")
     for value in (1, 2):
         assert django.Cache(name, {"OPTIONS": {"data_dir": tmp_path}}).get_or_set("k", value) == 1
@@ -488,7 +418,6 @@ def test_operator_sees_the_directory_and_the_age(name, tmp_path, capsys, caplog)
     with dsm.attach(name) as cluster:
         assert line in _state(cluster.stats())
     assert main(["stop", name, "--no-checkpoint"]) == 0
-    assert "final checkpoint was skipped" in caplog.text
 
 
 def test_dsm_stop_uses_up_no_retry_of_a_running_task(name, tmp_path):

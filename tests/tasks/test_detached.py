@@ -13,10 +13,11 @@ from concurrent import futures
 
 import numpy as np
 import pytest
-from processes import await_removal, eventually, run
+from processes import eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native.cli.service import stop as stop_cluster
 from dsm_native.cli.top import resident_lines
 from dsm_native.residents import registry
 from dsm_native.residents.ledger import Ledger
@@ -87,7 +88,8 @@ def test_tasks_keep_the_cluster_alive_until_they_end(name, tmp_path, how):
     pid = os.spawnv(os.P_NOWAIT, sys.executable, [sys.executable, script, name, tmp_path, how])
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (-9 if "killed" in how else 0)
     (tmp_path / "go").touch()
-    await_removal(name)
+    eventually(lambda: len([*tmp_path.glob("report-*")]) == 3, "the tasks have run")
+    stop_cluster(name)  # the unread results hold it
     assert sorted(path.name for path in tmp_path.glob("report-*")) == [
         f"report-{day}" for day in range(3)
     ]
@@ -209,12 +211,13 @@ def test_next_keeper_counts_the_running_task_toward_max_workers(name):
 
     with dsm.open(name, nodes=2) as cluster:
         jobs = cluster.executor(detach=True, max_workers=1, retries=0)
-        jobs.submit(ignore_interrupts)
+        first = jobs.submit(ignore_interrupts)
         eventually(lambda: "first" in cluster, "the first task has started")
         overlaps = jobs.submit(process_alive, *cluster["first"])
         (keeper,) = registry.read_all(cluster._handle).values()
         os.kill(keeper.process[0], signal.SIGKILL)
         assert not overlaps.result(TIMEOUT_S)
+        assert first.exception(TIMEOUT_S)
 
 
 def test_record_of_a_killed_idle_keeper_is_deleted(one):

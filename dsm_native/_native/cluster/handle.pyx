@@ -31,7 +31,7 @@ import threading
 
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.fork_holds import ForkHolds
-from dsm_native._native.upstream import call_before_immediate_exit
+from dsm_native._native.upstream import call_before_forked_exit
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import ClosedError, CorruptError, LockTimeoutError, UsageError
 
@@ -125,12 +125,12 @@ def _announce_exit():
 
 
 cdef int announce_exits_of(Handle handle) except -1:
-    # Arranges that `exit` and `os._exit` are not recorded as the death of this client.
+    # Arranges that `exit`, and `os._exit` in a fork, are not recorded as the death of this client.
     replace_joined(handle.cluster, NULL)
     replace_joined(NULL, handle.cluster)
     if increment(&joins) == 1:
         atexit(announce_exit)
-        call_before_immediate_exit(_announce_exit)
+        call_before_forked_exit(_announce_exit)
     return 0
 
 

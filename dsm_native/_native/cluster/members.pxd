@@ -75,5 +75,5 @@ cdef extern from "node/spawner.h" nogil:
 
 cdef extern from "node/lifetime.h" nogil:
     uint64_t dsm_lifetime_linger_ms(const dsm_space *space) noexcept
+    void dsm_lifetime_record_use(const dsm_cluster *cluster) noexcept
     cbool dsm_lifetime_hand_over(const dsm_cluster *cluster) noexcept
-    int DSM_ABANDONED_MS

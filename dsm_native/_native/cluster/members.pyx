@@ -215,6 +215,7 @@ cdef class Reader:
                 if not self.over and dsm_cluster_running(cluster):
                     self.watched = watch_client(&cluster.space, self.watched)
                     dsm_user_serve_request(&cluster.space)
+                    dsm_lifetime_record_use(cluster)
                     releasing = dsm_decay_step(&cluster.space)
                 slices += 1
                 if (name != NULL and (is_brief or slices % SLICES_PER_NAME_CHECK == 0)
@@ -415,7 +416,6 @@ cdef const char **list_of(entries) except NULL:
 
 
 LOCK_DESCRIPTOR = DSM_OS_LOCK_DESCRIPTOR
-ABANDONED_S = DSM_ABANDONED_MS / 1000
 
 
 cdef extern from *:

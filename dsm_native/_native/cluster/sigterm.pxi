@@ -9,6 +9,8 @@
 #
 # The same command runs if C code calls `exit` while Python is running, as a busy worker of uWSGI
 # does in its signal handler.
+#
+# An exit handler of Python cannot change the exit status, so one of C reports a failed last save.
 
 cdef extern from * nogil:
     """
@@ -19,6 +21,7 @@ cdef extern from * nogil:
     #include <signal.h>
     #include <spawn.h>
     #include <stdatomic.h>
+    #include <stdio.h>
     #include <stdlib.h>
     #include <sys/wait.h>
     #include <unistd.h>
@@ -155,6 +158,27 @@ cdef extern from * nogil:
       }
     }
 
+    static atomic_int dsm__failed_pid;
+
+    #ifdef __GLIBC__ /* which continues with the remaining handlers after a nested `exit` */
+    static void dsm__replace_status(int status, void *unused) {
+      (void)unused;
+      if (status % 256 == 0 && atomic_load(&dsm__failed_pid) == getpid()) exit(1);
+    }
+    #define dsm__watch_status() on_exit(dsm__replace_status, NULL)
+    #else
+    static void dsm__replace_status(void) {
+      if (atomic_load(&dsm__failed_pid) != getpid()) return;
+      fflush(NULL);
+      _exit(1);
+    }
+    #define dsm__watch_status() atexit(dsm__replace_status)
+    #endif
+
+    static void dsm__fail_exit(void) {
+      if (!atomic_exchange(&dsm__failed_pid, getpid())) dsm__watch_status();
+    }
+
     static int dsm__term_wait(void) {
       atomic_store(&dsm__term_listens, 1);
       while (sem_wait(&dsm__term_wakes) != 0) continue;
@@ -173,6 +197,7 @@ cdef extern from * nogil:
     #define dsm__term_is_default() (dsm__term_is(SIG_DFL) || dsm__term_is(dsm__term_handle))
     #define dsm__term_release() sem_post(&dsm__term_wakes)
     """
+    void dsm__fail_exit() noexcept
     void dsm__term_prepare() noexcept
     void dsm__term_install() noexcept
     void dsm__term_report() noexcept
@@ -259,6 +284,11 @@ def send_sigterm_heartbeat():
 def dismiss_sigterm_watchdog():
     """Leave the exit to the calling thread."""
     dsm__term_dismiss()
+
+
+def fail_exit():
+    """Make this process exit with status 1 instead of 0, unless it calls `os._exit`."""
+    dsm__fail_exit()
 
 
 def exit_after(list children):

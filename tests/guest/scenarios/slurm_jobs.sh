@@ -45,7 +45,7 @@ scancel --signal=KILL --full "$first"
 eventually is_idle
 rm hold
 submit --wait -o third.log "${shared[@]}"
-expect "a killed job's data is reported" 1 grep -c "dsm stop shop" third.log
+expect "the next job inherits nothing from the killed ones" 1 grep -c "run 1$" third.log
 
 # Two programs of one job share the nodes, and each task has its own program's surroundings.
 cat >report.py <<'END'

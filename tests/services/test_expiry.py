@@ -1,0 +1,163 @@
+"""How a run has ended does not decide what the next one finds. Only unsaved data outlives it."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+from processes import await_removal, expect_line, run, segments_of, started
+from units import unit_fixture  # noqa: F401
+
+import dsm_native as dsm
+from dsm_native.cli import main
+
+PROGRAM = """
+import os, pathlib, signal, sys, time, dsm_native as dsm
+name, folder = sys.argv[1:]
+def save(key, value):
+    pathlib.Path(folder, key).write_text(value)
+def open_cache(cluster):
+    return cluster.cache("c", load=str, save=save, write="back", flush_delay=999)
+"""
+WAIT = "print('ready', flush=True); time.sleep(600)"
+KILL = "os.kill(os.getpid(), 9)"
+
+
+@pytest.fixture
+def execute(name, tmp_path):
+    return lambda source: run(PROGRAM + source, name, str(tmp_path))
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize(
+    "setting", ["", "nodes=1", "checkpoint_path=folder, checkpoint_interval=99"]
+)
+def test_rerun_after_a_signal_starts_empty(name, tmp_path, number, setting):
+    source = f"dsm.open(name, stripes=16, {setting})['visits'] = 400; {WAIT}"
+    with started(PROGRAM + source, name, str(tmp_path)) as first:
+        expect_line(first, "ready")
+        first.send_signal(number)
+        first.wait()
+    with dsm.open(name) as cluster:
+        assert not cluster.default
+    if "checkpoint" in setting:
+        with dsm.SavedCheckpoint(tmp_path) as saved:
+            assert saved.find("default", "visits").value == 400
+
+
+@pytest.mark.parametrize("setting", ["linger=600", "data_dir=folder"])
+def test_killed_service_loses_nothing(name, execute, setting):
+    for count in "1", "2", "3":
+        source = f"print(dsm.open(name, stripes=16, {setting}).default.add('runs'), flush=True)"
+        assert execute(f"{source}; {KILL}").stdout.strip() == count
+    main(["stop", name])
+
+
+@pytest.mark.parametrize("linger", [600, None])
+def test_only_stop_deletes_a_cluster_that_was_asked_to_stay(name, linger):
+    with dsm.open(name, stripes=16, linger=linger) as cluster:
+        cluster["kept"] = 1
+    assert not [segment for segment in dsm.clean() if name in segment]
+    with pytest.raises(dsm.ClusterExistsError, match=f"dsm stop {name}"):
+        dsm.Cluster(1, name=name)
+    with dsm.attach(name) as cluster:
+        assert cluster["kept"] == 1
+    assert main(["stop", name]) == 0
+
+
+@pytest.mark.parametrize(
+    "creation", ["open(name, stripes=16)", "Cluster(1, name=name, stripes=16)"]
+)
+def test_unsaved_values_hold_the_cluster_until_they_are_saved(
+    unit, name, tmp_path, execute, creation
+):
+    source = f"cluster = dsm.{creation}; open_cache(cluster)['row'] = 'value'; {WAIT}"
+    unit.start("-c", PROGRAM + source, name, str(tmp_path))
+    unit.expect("ready")
+    unit.kill()
+    dsm.clean()
+    assert segments_of(name)
+    assert execute("open_cache(dsm.open(name))").returncode == 0
+    assert (tmp_path / "row").read_text() == "value"
+
+
+def test_stop_refuses_to_discard_unsaved_values(name, execute, monkeypatch):
+    monkeypatch.setattr("dsm_native.cache.draining.ANSWER_S", 0)
+    execute(f"open_cache(dsm.open(name, stripes=16))['row'] = 'value'; {KILL}")
+    assert main(["stop", name]) == 1
+    assert main(["stop", name, "--no-checkpoint"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("ending", "status"), [("os._exit(0)", 0), ("os.kill(os.getpid(), 15); time.sleep(60)", -15)]
+)
+def test_abrupt_exit_flushes_the_cache(tmp_path, execute, ending, status):
+    done = execute(f"open_cache(dsm.open(name, stripes=16))['row'] = 'value'; {ending}")
+    assert (done.returncode, done.stderr) == (status, "")
+    assert (tmp_path / "row").read_text() == "value"
+
+
+FAILING = {
+    "cache": "cluster = dsm.open(name, stripes=16); open_cache(cluster)['away/row'] = 'value'",
+    "owner": "cluster = dsm.Cluster(1, name=name); open_cache(cluster)['away/row'] = 'value'",
+    "checkpoint": "cluster = dsm.open(name, stripes=16, data_dir=folder); cluster['row'] = 1\n"
+    "    os.rename(f'{folder}/{name}', f'{folder}/old'); save(name, '')",
+}
+FORKED = "import multiprocessing as mp; (child := mp.get_context('fork').Process(target=work))"
+
+
+@pytest.mark.sampled(8)
+@pytest.mark.parametrize("kind", FAILING)
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [
+        ("work()", 1),
+        ("work(); sys.exit(3)", None),
+        ("work(); os._exit(0)", 1),
+        (f"{FORKED}.start(); child.join(); sys.exit(child.exitcode)", 1),
+        ("try: work().close()\nexcept dsm.DSMError as error: sys.exit(f'{error}; caught')", 1),
+    ],
+)
+def test_failed_last_save_is_an_error(name, execute, kind, ending, status):
+    done = execute(
+        f"def work():\n    global cluster\n    {FAILING[kind]}\n    return cluster\n{ending}"
+    )
+    assert done.returncode == status if status else done.returncode
+    assert f"dsm stop {name} --no-checkpoint" in done.stderr
+    assert ("; caught" in done.stderr) == ("close" in ending)
+    assert main(["stop", name, "--no-checkpoint"]) == 0
+
+
+SUBMIT = """
+from concurrent.futures import wait
+future = dsm.open(name, nodes=1, stripes=16).executor(detach=True, result_ttl={}).submit(abs, -7)
+wait([future])
+print(future.id)
+"""
+
+
+def test_unread_result_holds_the_cluster_until_it_is_read(name, execute):
+    task_id = execute(SUBMIT.format(600)).stdout.strip()
+    dsm.open(name).close()
+    with dsm.open(name) as cluster:
+        assert cluster.task(task_id).result() == 7
+    await_removal(name)
+
+
+def test_unread_result_holds_the_cluster_only_until_it_expires(name, execute):
+    assert execute(SUBMIT.format(1)).returncode == 0
+    await_removal(name)
+
+
+def test_main_program_without_unsaved_data_has_no_function_replaced(execute):
+    listing = "[os._exit, signal.getsignal(15), sys.modules['_signal'].signal]"
+    done = execute(f"before = {listing}; dsm.open(name)['k'] = 1; sys.exit(before != {listing})")
+    assert done.returncode == 0
+
+
+def test_checkpoint_without_data_dir_holds_counters_and_queues(nodeless, tmp_path):
+    nodeless.counter("numbers").add(5)
+    nodeless.queue("orders").put("tea")
+    nodeless.checkpoint(tmp_path)
+    with dsm.restore(tmp_path, nodes=1) as cluster:
+        assert (cluster.counter("numbers").get(), cluster.queue("orders").get()) == (5, "tea")
