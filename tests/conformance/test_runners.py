@@ -25,9 +25,10 @@ import dsm_native as dsm
 REPLACEMENTS = 10  # more than the failed starts after which a worker is abandoned
 
 
-def runners_with(*features):
-    """Run a test on the kinds that have all of these features."""
+def runners_with(*features, crashes=False):
+    """Run a test on the kinds that have all of these features. A crash breaks mp's executor."""
     names = [one for one in find_runners(*features) if find_spec(RUNNERS[one].package)]
+    names = [one for one in names if not (crashes and one == "mp_executor")]
     return pytest.mark.parametrize("runner", names)
 
 
@@ -156,7 +157,7 @@ def test_interrupted_call_yields_no_result_and_spares_the_next(submit, log):
 
 
 @pytest.mark.sampled(4)
-@runners_with()
+@runners_with(crashes=True)
 def test_crashing_call_starts_once_and_spares_the_next(submit, log):
     crashing, following = submit(calls.crash, log, -signal.SIGKILL), submit(abs, -1)
     with pytest.raises(dsm.WorkerLostError):
@@ -174,7 +175,7 @@ def test_call_with_a_retry_starts_twice(runner, name, log):
 
 
 @pytest.mark.sampled(2)
-@runners_with()
+@runners_with(crashes=True)
 def test_initializer_runs_once_in_a_replacement(runner, name, log):
     with open_runner(runner, name, initializer=calls.initialize, initargs=(5,)) as submit:
         with pytest.raises(dsm.WorkerLostError):
@@ -184,14 +185,14 @@ def test_initializer_runs_once_in_a_replacement(runner, name, log):
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize(("status", "cause"), [(-signal.SIGSEGV, "SIGSEGV"), (3, "status 3")])
-@runners_with()
+@runners_with(crashes=True)
 def test_lost_call_names_the_cause(submit, log, status, cause):
     with pytest.raises(dsm.WorkerLostError, match=cause):
         submit(calls.crash, log, status).result(TIMEOUT_S)
 
 
 @pytest.mark.sampled(1)
-@runners_with()
+@runners_with(crashes=True)
 def test_repeated_crashes_use_up_no_budget(submit, runner, log):
     while len(calls.read_starts(log)) < REPLACEMENTS * RUNNERS[runner].workers:
         with pytest.raises(dsm.WorkerLostError, match="SIGKILL"):
@@ -269,7 +270,7 @@ def test_queued_call_keeps_its_shared_array_alive(submit, runner):
 
 
 @pytest.mark.sampled(2)
-@runners_with("references")
+@runners_with("references", crashes=True)
 def test_initializer_of_a_replacement_gets_the_shared_array(runner, name, log):
     array = dsm.zeros(1)
     with open_runner(runner, name, initializer=calls.initialize, initargs=(array,)) as submit:
