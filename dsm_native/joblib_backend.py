@@ -1,10 +1,11 @@
 """A joblib backend that runs on a cluster's nodes. Importing it registers "dsm_native".
 
-    with dsm.Cluster(nodes=4) as cluster, joblib.parallel_config("dsm_native", cluster=cluster):
-        joblib.Parallel()(joblib.delayed(work)(n) for n in range(1000))
+    with joblib.parallel_config("dsm_native"):
+        joblib.Parallel(n_jobs=-1)(joblib.delayed(work)(n) for n in range(1000))
 
-Without `cluster=`, the backend uses the only cluster that this process has started, or the node's
-own cluster inside a task. `parallel_config` and `Parallel` accept the `initializer`, `initargs`,
+Without `cluster=`, the backend uses the only cluster that this process has open, or the node's own
+cluster inside a task. If there is none, it starts a private one, which lasts until the process
+exits. `parallel_config` and `Parallel` accept the `initializer`, `initargs`,
 `retries` and `task_timeout` of `Cluster.executor`. joblib is an optional dependency.
 """
 
@@ -17,7 +18,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from importlib.util import find_spec
 from operator import length_hint
 from typing import Any, cast
 
@@ -30,6 +30,8 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
+from dsm_native._base.cgroups import processors
+from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.spare_nodes import spare_nodes
 from dsm_native._base.validation import NODES_MAX, check_name
 from dsm_native._native import upstream
@@ -37,10 +39,10 @@ from dsm_native._native.tasks.payload import address
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults
 from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native.arrays.shared_views import refer
-from dsm_native.attached import only, own, reattach
+from dsm_native.attached import default_candidates, only, own, reattach
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.exceptions import UsageError
-from dsm_native.nodes.thread_limits import THREADS
+from dsm_native.nodes.thread_limits import NUMBA, build_variables, choose_default
+from dsm_native.shipping.mapped import reduce_array
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.shipping.sharing import share_mutable_object
@@ -48,9 +50,22 @@ from dsm_native.tasks.executor import ClusterExecutor, submitter_of
 from dsm_native.tasks.maps import MapFuture, submit_group
 from dsm_native.tasks.submitter import Submitter
 
-BLAS = "OPENBLAS_NUM_THREADS"
+OPENMP, BLAS = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"
 DEFAULT_MEMMAPPING = (1 << 20, "r")  # joblib's default max_nbytes and mmap_mode
+STRIPES = 64  # of the private cluster, which stores only arguments and results
 SETTINGS = ("initializer", "initargs", "retries", "task_timeout")
+
+_private_clusters: PerProcess[list[Cluster]] = PerProcess(list)  # at most one
+_starting = declare_lock()
+
+
+def _provide_private_cluster(nodes: int) -> Cluster:
+    """Return the cluster for a process that has none. The first call decides its node count."""
+    with _starting.get():
+        clusters = _private_clusters.get()
+        if not clusters or clusters[-1].closed:
+            clusters[:] = [Cluster(nodes, 1, stripes=STRIPES, _private=True)]
+        return clusters[-1]
 
 
 def _call(threads: dict[str, str], function: Callable[[], Any]) -> Any:
@@ -78,13 +93,9 @@ def _threads(threads: dict[str, str]) -> Iterator[None]:
     previous = {name: os.environ.get(name) for name in threads}
     os.environ.update(threads)  # for libraries that the function imports
     try:
-        with contextlib.ExitStack() as limited:
-            with contextlib.suppress(ImportError):
-                from threadpoolctl import threadpool_limits
+        from threadpoolctl import threadpool_limits
 
-                limits = {"openmp": threads["OMP_NUM_THREADS"], "blas": threads[BLAS]}
-                counts = {api: int(count) for api, count in limits.items() if count.isdigit()}
-                limited.enter_context(threadpool_limits(counts))
+        with threadpool_limits({"openmp": int(threads[OPENMP]), "blas": int(threads[BLAS])}):
             yield
     finally:
         for name, count in previous.items():
@@ -104,12 +115,11 @@ class Memmaps:
         limit, mode = settings.get("max_nbytes"), settings.get("mmap_mode")
         self._limit = None if (limit, mode) == DEFAULT_MEMMAPPING or mode is None else limit
         self._files: Any = None
-        self._joblib = upstream.find_joblib_memmapping()
+        self._joblib = None if self._limit is None else upstream.find_joblib_memmapping()
         if self._joblib is None:
             return
-        if self._limit is not None:
-            self._files = self._joblib.TemporaryResourcesManager(settings.get("temp_folder"))
-        folder = self._files and self._files.resolve_temp_folder_name
+        self._files = self._joblib.TemporaryResourcesManager(settings.get("temp_folder"))
+        folder = self._files.resolve_temp_folder_name
         self._reducer = self._joblib.ArrayMemmapForwardReducer(
             self._limit, folder, mode, False, prewarm=False
         )
@@ -124,13 +134,16 @@ class Memmaps:
         return data, buffers, held
 
     def _reduce(self, array: Any) -> Any:
-        if self._joblib is None or type(array).__name__ not in ("ndarray", "memmap"):
+        if type(array).__name__ not in ("ndarray", "memmap"):
             return None
-        large = self._limit is not None and array.nbytes > self._limit and not array.dtype.hasobject
-        if large or self._joblib.has_shareable_memory(array):
-            with self._lock:
-                return self._reducer(array)
-        return None
+        if (reduction := reduce_array(array)) is not None or self._joblib is None:
+            return reduction
+        # joblib's reducer would scramble a transposed or reversed view of a mapped file.
+        is_mapped = self._joblib.has_shareable_memory(array)
+        if is_mapped or array.nbytes <= self._limit or array.dtype.hasobject:
+            return None
+        with self._lock:
+            return self._reducer(array)
 
     def close(self) -> None:
         """Remove the temporary files."""
@@ -259,14 +272,14 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     """Runs the batches of `joblib.Parallel` as tasks on a cluster's nodes.
 
     Args:
-        cluster: The cluster or its name. Defaults to this process's only cluster.
+        cluster: The cluster or its name. Defaults to this process's only cluster, or to a private
+            one if it has none.
         **settings: The `initializer`, `initargs`, `retries` and `task_timeout` of
             `Cluster.executor`, and the options of joblib's `ParallelBackendBase`.
     """
 
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
-    default_n_jobs = -1
 
     def __init__(self, cluster: Cluster | str | None = None, **settings: Any) -> None:
         self._settings = {name: settings.pop(name) for name in SETTINGS if name in settings}
@@ -278,17 +291,18 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._sizes, self._jobs = CallSizes(), 1
 
     @property
-    def cluster(self) -> Cluster:
-        """The cluster that runs the tasks. Raises UsageError if there is no single default."""
-        if self._cluster is None:
+    def cluster(self) -> Cluster | None:
+        """The program's cluster, if it has one. Raises UsageError if it has several."""
+        if self._cluster is None and default_candidates():
             self._cluster = only(None, 'parallel_config("dsm_native")')
-        return cast(Cluster, self._cluster)
+        return cast("Cluster | None", self._cluster)
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return the number of tasks that run at once.
 
         Args:
             n_jobs: The requested number. -1 means all nodes, -2 all but one, and None one.
+                Without a cluster, the CPUs count as nodes.
 
         Returns:
             The number, limited to the most nodes that the cluster can have.
@@ -298,12 +312,14 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
-        if isinstance(self.cluster, Cluster):
-            limit, nodes = NODES_MAX, spare_nodes.get(self.cluster._handle).count_others()
-        else:
-            limit = nodes = self.cluster.node_count  # hosts are not added
-        if n_jobs is None:
+        if n_jobs is None or n_jobs == 1:
             return 1
+        if (cluster := self.cluster) is None:
+            limit, nodes = NODES_MAX, min(processors(), NODES_MAX)
+        elif isinstance(cluster, Cluster):
+            limit, nodes = NODES_MAX, spare_nodes.get(cluster._handle).count_others()
+        else:
+            limit = nodes = cluster.node_count  # hosts are not added
         return min(n_jobs, limit) if n_jobs > 0 else max(nodes + 1 + n_jobs, 1)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **settings: Any) -> int:
@@ -312,19 +328,20 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         jobs = self.effective_n_jobs(n_jobs)
         if jobs == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
-        if self.inner_max_num_threads is not None and not find_spec("threadpoolctl"):
-            raise UsageError("inner_max_num_threads needs threadpoolctl: pip install threadpoolctl")
+        if (cluster := self.cluster) is None:
+            cluster = _provide_private_cluster(jobs)
         self._sizes, self._jobs = CallSizes(), jobs
         overrides = {name: settings[name] for name in SETTINGS if name in settings}
-        executor = self._executor = self.cluster.executor(**self._settings | overrides)
-        variables = upstream.read_joblib_environment(self, jobs)
-        threads = {name: variables[name] for name in THREADS if name in variables}
-        if isinstance(self.cluster, Cluster):
-            self._resources.enter_context(self.cluster._at_least(jobs))
+        executor = self._executor = cluster.executor(**self._settings | overrides)
+        explicit = self.inner_max_num_threads
+        threads = build_variables(explicit or choose_default(jobs), explicit is not None)
+        threads.pop(NUMBA, None)  # Numba raises if it changes after its import
+        if isinstance(cluster, Cluster):
+            self._resources.enter_context(cluster._at_least(jobs))
             memmaps = self._resources.enter_context(contextlib.closing(Memmaps(settings)))
             # If every node is used, the nodes enforce the limit, and each can have a batch in
             # reserve. That does not hold for subtasks, which run in threads.
-            is_limited = jobs < self.cluster.node_count or own() is not None
+            is_limited = jobs < cluster.node_count or own() is not None
             send = BatchSender(
                 submitter_of(executor), threads, memmaps, self._sizes, is_limited
             ).send

@@ -221,7 +221,7 @@ def test_a_reused_mapping_shows_nothing_of_earlier_tasks(shared, tmp_path):
 
 def test_joblib_sees_changes_between_calls_and_new_arrays_at_old_addresses(shared):
     array = np.zeros(2 * MIB, "u1")
-    with joblib.parallel_config("dsm_native", cluster=shared), joblib.Parallel() as parallel:
+    with joblib.parallel_config("dsm_native", cluster=shared), joblib.Parallel(-1) as parallel:
         for number in (1, 2):
             array[MIB] = number
             assert parallel(joblib.delayed(np.sum)(array) for _ in range(4)) == [number] * 4

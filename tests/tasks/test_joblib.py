@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from joblib import Parallel, delayed
 from members import await_idle_nodes
-from processes import eventually
+from processes import eventually, run
 from threadpoolctl import threadpool_info
 
 import dsm_native as dsm
@@ -32,7 +32,7 @@ def marked():
 @pytest.fixture
 def configured(shared):
     await_idle_nodes(shared)
-    with joblib.parallel_config("dsm_native", cluster=shared):
+    with joblib.parallel_config("dsm_native", n_jobs=-1, cluster=shared):
         yield shared
 
 
@@ -60,13 +60,14 @@ def test_large_arrays_are_seen_in_place(configured):
     eventually(lambda: not list(configured._scheduler.payloads.region), "no payload is left")
 
 
-def test_a_killed_worker_costs_nothing(configured):
+def test_call_of_a_killed_worker_runs_again_with_retries(configured):
     def once(n):
         if n == 7 and dsm.current().region("joblib").add("kills") == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         return n
 
-    assert Parallel()(delayed(once)(n) for n in range(60)) == list(range(60))
+    with joblib.parallel_config("dsm_native", n_jobs=-1, cluster=configured, retries=1):
+        assert Parallel()(delayed(once)(n) for n in range(60)) == list(range(60))
     assert configured.region("joblib")["kills"] == 2
 
 
@@ -80,16 +81,33 @@ def test_nested_calls(configured):
 def test_task_uses_the_cluster_of_its_node(shared):
     def outer(n):
         importlib.import_module("dsm_native.joblib_backend")  # offers the backend there
-        return Parallel(backend="dsm_native")(delayed(abs)(-m) for m in range(n))
+        return Parallel(-1, backend="dsm_native")(delayed(abs)(-m) for m in range(n))
 
     assert shared.map(outer, [1, 3]) == [[0], [0, 1, 2]]
 
 
 def test_the_cluster_is_found_or_must_be_named(shared):
     with joblib.parallel_config("dsm_native"):
-        assert Parallel()(delayed(abs)(-n) for n in range(3)) == [0, 1, 2]
+        assert Parallel(2)(delayed(abs)(-n) for n in range(3)) == [0, 1, 2]
     with dsm.Cluster(nodes=1, stripes=64), pytest.raises(dsm.UsageError, match="select one with"):
-        Parallel(backend="dsm_native")(delayed(abs)(-n) for n in range(3))
+        Parallel(2, backend="dsm_native")(delayed(abs)(-n) for n in range(3))
+
+
+WITHOUT_CLUSTER = """
+import os, joblib, dsm_native as dsm, dsm_native.joblib_backend
+def find_pids(jobs):
+    return set(joblib.Parallel(jobs)(joblib.delayed(os.getpid)() for _ in range(50)))
+with joblib.parallel_config("dsm_native"):
+    print(find_pids(None) == {os.getpid()}, dsm.attached.clusters())
+    first = find_pids(2)
+with joblib.parallel_config("dsm_native"):
+    print(os.getpid() in first, len(first | find_pids(2)) <= 2, dsm.attached.default_candidates())
+"""
+
+
+def test_backend_starts_and_reuses_its_own_nodes_only_for_parallel_calls():
+    done = run(WITHOUT_CLUSTER)
+    assert (done.stdout, done.stderr) == ("True []\nFalse True []\n", "")
 
 
 def test_n_jobs_sets_the_number_of_jobs(configured):
@@ -109,7 +127,7 @@ def test_n_jobs_sets_the_number_of_jobs(configured):
 
 def test_settings_of_the_executor(configured):
     with joblib.parallel_config("dsm_native", cluster=configured, initializer=mark, initargs=(7,)):
-        assert Parallel()(delayed(marked)() for _ in range(6)) == [7] * 6
+        assert Parallel(-1)(delayed(marked)() for _ in range(6)) == [7] * 6
     pytest.importorskip("joblib", "1.5")  # from then on, Parallel passes options to its backend
     assert Parallel(initializer=mark, initargs=(8,))(delayed(marked)() for _ in range(6)) == [8] * 6
 
@@ -212,7 +230,21 @@ def test_max_nbytes_selects_the_arguments_that_are_memmaps(configured, tmp_path)
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize("mode", ["r", "c"])
+@pytest.mark.parametrize("max_nbytes", ["1M", 8])
+def test_views_of_a_memmap_arrive_with_their_elements(configured, tmp_path, mode, max_nbytes):
+    np.arange(25.0).tofile(tmp_path / "data")
+    data = np.memmap(tmp_path / "data", "f8", mode, offset=8, shape=(6, 4))
+    if mode == "c":
+        data[0] = -1
+    views = [data, data.T, data[::-1], data[4:0:-2, ::-3].T, np.asarray(data).T[1:]]
+    received = Parallel(max_nbytes=max_nbytes)(map(delayed(np.ndarray.tolist), views))
+    assert received == [view.tolist() for view in views]
+
+
 def test_tasks_write_into_a_memmap(configured, tmp_path):
     output = np.memmap(tmp_path / "output", int, "w+", shape=(4, 2))
     Parallel()(delayed(np.copyto)(output[row], row) for row in range(4))
     assert output.tolist() == [[row, row] for row in range(4)]
+    Parallel()(delayed(np.copyto)(column, np.arange(4)) for column in output.T[:, ::-1])
+    assert output.tolist() == [[row, row] for row in (3, 2, 1, 0)]
