@@ -321,6 +321,10 @@ class Tasks(Data):
                 finish_tasks(scheduler, self._submitters.copy().values())
 
     def _shared_submitter(self, retries: Count, task_timeout: Duration | None) -> Submitter:
+        if type(retries) is int and task_timeout is None and not attached.closing_last:
+            submitter = self._submitters.get((retries, None))  # the path of most small tasks
+            if submitter is not None and submitter.is_usable() and not self._handle.closed:
+                return submitter
         if type(retries) is not int:
             retries = parse_count("retries", retries)
         if task_timeout is not None:

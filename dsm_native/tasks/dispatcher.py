@@ -140,8 +140,11 @@ class Dispatcher:
         fullest = find_overloaded(self._channels, self._backlog.gone)
         if fullest is None or self._backlog.common:
             return
-        if fullest.in_flight > 1:
-            fullest.reclaim((fullest.in_flight + 1) // 2, self._backlog.common)
+        half = (fullest.in_flight + 1) // 2
+        if fullest.in_flight > 1 and self._own < 0:
+            fullest.reclaim(half, self._backlog.common)
+        elif fullest.in_flight > 1 and any(map(_accepts_subtask, self._serving())):
+            self._requeue([fullest], half)  # only `_feed_nested` wakes a waiting node
         if self._backlog.common or self._share_batch(self._serving()):
             self.feed()
 
@@ -165,15 +168,22 @@ class Dispatcher:
             blocked = [channel for channel in self._channels if channel.node != self._own]
         else:
             return
+        self._requeue(blocked, LARGE_WINDOW)
+
+    def _requeue(self, channels: list[WorkerChannel], most: int) -> None:
         reclaimed: deque[Task] = deque()
         try:
-            for channel in blocked:
-                channel.reclaim(LARGE_WINDOW, reclaimed)
+            for channel in channels:
+                channel.reclaim(most, reclaimed)
         finally:
             for task in reversed(reclaimed):
                 self._backlog.put_back(task)
         if reclaimed:
             self.feed()
+
+
+def _accepts_subtask(channel: WorkerChannel) -> bool:
+    return not channel.in_flight and channel.idle() and not channel.declines()
 
 
 def _offer_nested(channel: WorkerChannel, queue: deque[Task]) -> None:

@@ -139,7 +139,7 @@ def test_max_workers_shares_a_batch_among_its_nodes(shared, tmp_path):
 
 def test_a_failure_in_a_pool_map_ends_its_chunk_and_the_first_one_is_raised(shared, tmp_path):
     log = tmp_path / "log"
-    with dsm.Pool(cluster=shared) as pool, pytest.raises(LookupError, match="^1500$"):
+    with dsm.Pool(cluster=shared) as pool, pytest.raises(LookupError, match="^1500\n"):
         pool.map(partial(fail_at, str(log), range(1500, 9000)), range(10_000), 1000)
     runs = runs_in(log)
     assert runs.keys() >= {*range(1501), *range(2000, 9000, 1000), *range(9000, 10_000)}

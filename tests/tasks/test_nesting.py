@@ -243,6 +243,7 @@ def test_a_cluster_may_be_closed_while_tasks_wait_for_tasks(name):
         assert pool.submit(abs, -1).result(20) == 1
         waiting = pool.submit(wait)
         eventually(lambda: count_running(cluster) > 1, "a task of the task runs")
+        cluster._close(waits=False)
     with pytest.raises(dsm.ClosedError):
         waiting.result(20)
 
