@@ -85,7 +85,6 @@ SYMBOLS = {
         "Mapped arrays are copied."
     ),
     "joblib._memmapping_reducer:has_shareable_memory": "Mapped arrays are copied.",
-    "joblib:parallel.ParallelBackendBase._prepare_worker_env": "Nodes retain their thread limits.",
     "gevent._hub_local:get_hub_if_exists": "A wait blocks the other greenlets of its thread.",
     "numpy.ma:MaskedArray()._fill_value": "A masked array is stored with an explicit fill value.",
     "ray.experimental.internal_kv:_internal_kv_put": "Hosts free broadcasts with the Ray job.",
@@ -440,11 +439,6 @@ def logger_of_socketio(manager: Any) -> Any:
     if has_all("socketio:"):
         return manager._get_logger()
     return sys.modules["logging"].getLogger("socketio")
-
-
-def read_joblib_environment(backend: Any, jobs: int) -> dict[str, str]:
-    """Return the environment variables that joblib would give to each of `jobs` workers."""
-    return dict(backend._prepare_worker_env(jobs)) if has_all("joblib:") else {}
 
 
 def find_joblib_memmapping() -> Any:

@@ -424,7 +424,7 @@ def test_a_host_is_killed(pool, hosts, tmp_path, retries):
 def test_joblib(pool):
     joblib = pytest.importorskip("joblib")
     pytest.importorskip("dsm_native.joblib_backend")
-    with joblib.parallel_config("dsm_native", cluster=pool):
+    with joblib.parallel_config("dsm_native", n_jobs=-1, cluster=pool):
         found = joblib.Parallel(n_jobs=-1)(joblib.delayed(pow)(n, 2) for n in range(40))
     assert found == [n * n for n in range(40)]
 
