@@ -33,6 +33,7 @@ HANDLERS = {
         "arrays/file_server.py",
         "arrays/references.py",
         "dashboard/server.py",
+        "mp/parcels.py",
         "nodes/output.py",
         "nodes/relay.py",
         "nodes/subprocesses.py",
