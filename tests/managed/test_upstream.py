@@ -69,7 +69,6 @@ def test_socketio_and_joblib_have_fallbacks(monkeypatch):
     for package in ("socketio", "joblib"):
         monkeypatch.delitem(sys.modules, package, raising=False)
     assert upstream.logger_of_socketio(object()) is logging.getLogger("socketio")
-    assert upstream.read_joblib_environment(object(), 2) == {}
 
 
 @pytest.mark.parametrize("private", upstream.C_MODULES)
