@@ -6,5 +6,6 @@ in `tests/test_examples.py`. Empty the table when you record a release.
 """
 
 STEPS = [
+    ("examples/one_copy.py", "permits)) as", 'permits), **({"retries": 1} if kills else {})) as'),
     ("docs/reference/pool.md", "dsm_native.multiprocessing", "dsm_native.mp"),
 ]
