@@ -137,7 +137,7 @@ def _prepare(
 ) -> TaskRunner:
     """Set up this process for running tasks."""
     handle = cluster._handle
-    tasks = TaskRunner(handle, node, release, _serve_as_deputy, relay)
+    tasks = TaskRunner(handle, node, release, relay)
     if descriptor < 0:
         tasks.forward_output()
     # Or a notebook would show it when the node exits.

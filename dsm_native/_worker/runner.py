@@ -39,7 +39,7 @@ from dsm_native.tasks.payloads import CALLS, Payloads
 from dsm_native.tasks.spill import SpillFile
 
 if TYPE_CHECKING:
-    from dsm_native.tasks.deputies import Deputies, Main
+    from dsm_native.tasks.deputies import Deputies
 
 IDLE_SLICES = 20
 DECODED_MAX = 256  # surroundings
@@ -56,11 +56,9 @@ class TaskRunner:
 
     map_argument = staticmethod(reuse.map_argument)
 
-    def __init__(
-        self, handle: Handle, node: int, release: releases.Release, deputy: Main, relay: Any
-    ) -> None:
+    def __init__(self, handle: Handle, node: int, release: releases.Release, relay: Any) -> None:
         self.payloads = Payloads(handle)
-        self._release, self._deputy_main = release, deputy
+        self._release = release
         self._is_holding = False  # whether a stop waits for this node to release its objects
         self._decode = functools.lru_cache(DECODED_MAX)(self.payloads.decode)
         # By participant slot, with their encoded surroundings.
@@ -207,7 +205,7 @@ class TaskRunner:
                 from dsm_native.tasks.deputies import Deputies
 
             forget = functools.partial(forget_deputy, self.endpoint.handle)
-            self._deputies.append(Deputies(self.endpoint, self.subtasks, self._deputy_main, forget))
+            self._deputies.append(Deputies(self.endpoint, self.subtasks, forget))
         self._deputies[0].run(origin, entry, key)
 
     def find_program(self, encoded: Encoded) -> str:

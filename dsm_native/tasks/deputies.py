@@ -5,7 +5,7 @@ Such a task may be killed, or it has another directory or other variables.
 A thread of the node claims the attempt, passes the encoded task to a deputy, and forwards its
 replies. The deputy is a client of the cluster, and runs one task at a time. If the sender dooms the
 attempt, that thread kills only the deputy. The kernel kills a deputy and its subprocesses when the
-node exits. A deputy starts as its node did: as a new interpreter, or as a fork in a forked pool.
+node exits.
 
     to the deputy   (task, sender, the functions that the task needs, by key)
                     [sender, its surroundings, an initializer, its seconds]   see initializers.py
@@ -25,14 +25,11 @@ import os
 import select
 import signal
 import socket
-import sys
 import threading
-import traceback
-import warnings
 from collections import deque
 from collections.abc import Callable
 from itertools import chain, takewhile
-from typing import Any, NoReturn
+from typing import Any
 
 from dsm_native._base.sockets import open_pair
 from dsm_native._base.threads import Thread
@@ -57,7 +54,6 @@ _MESSAGE_BYTES = 5 << 15  # a task has four records
 _DONE, _LEAVING = "done", "leaving"
 
 Origin = tuple[int, int, int, int]
-Main = Callable[[str, int, int], None]  # a deputy's main function: cluster, node and socket
 
 
 class Link:
@@ -89,13 +85,12 @@ class Link:
 class Deputy:
     """A deputy's process, which serves only `program`. Raises OSError if it cannot start."""
 
-    def __init__(self, endpoint: WorkerEndpoint, main: Main, program: str) -> None:
+    def __init__(self, endpoint: WorkerEndpoint, program: str) -> None:
         self.program, self.slot, self.idle_since = program, -1, 0.0
         self.stack: WorkerStack | None = None  # once it is ready
         self._descriptors: list[int] = []
         # The definitions of the initializers whose effects it has, by key.
-        inherited = () if _is_spawned() else endpoint.set_up.copy()
-        self.initialized = {key: endpoint.defined.get(key) for key in inherited}
+        self.initialized: dict[int, Any] = {}
         _deputies.add(self)
         try:
             ours, theirs = open_pair(socket.SOCK_SEQPACKET)
@@ -103,7 +98,7 @@ class Deputy:
                 self.link = Link(ours.detach())
                 self._descriptors.append(self.link.descriptor)
                 self._descriptors += os.pipe()
-                self.pid = _start(endpoint, main, theirs.fileno())
+                self.pid = _start(endpoint, theirs.fileno())
         except OSError:
             self.close_descriptors()
             raise
@@ -159,39 +154,12 @@ def _close_in_child() -> None:
 call_in_child(_close_in_child)
 
 
-def _is_spawned() -> bool:
-    return "dsm_native.node" in sys.orig_argv
-
-
-def _start(endpoint: WorkerEndpoint, main: Main, descriptor: int) -> int:
+def _start(endpoint: WorkerEndpoint, descriptor: int) -> int:
     """Start a deputy in a process group of its own, and return its pid."""
-    name, node = endpoint.handle.name, endpoint.node
-    if _is_spawned():
-        words = [*launch.command(), name, str(node), f"deputy:{descriptor}"]
-        variables = {**os.environ, "PYTHONPATH": launch.python_path(launch.module_path())}
-        with inherit_descriptors([descriptor]) as actions:
-            return os.posix_spawn(words[0], words, variables, file_actions=actions, setpgroup=0)
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):  # or the fork would write the buffer again
-            stream.flush()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # it counts our own threads
-        pid = os.fork()
-    if pid == 0:
-        _run_fork(main, name, node, descriptor)
-    with contextlib.suppress(OSError):  # it has already exited
-        os.setpgid(pid, pid)
-    return pid
-
-
-def _run_fork(main: Main, name: str, node: int, descriptor: int) -> NoReturn:
-    try:
-        main(name, node, descriptor)
-        os._exit(0)
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        os._exit(1)
+    words = [*launch.command(), endpoint.handle.name, str(endpoint.node), f"deputy:{descriptor}"]
+    variables = {**os.environ, "PYTHONPATH": launch.python_path(launch.module_path())}
+    with inherit_descriptors([descriptor]) as actions:
+        return os.posix_spawn(words[0], words, variables, file_actions=actions, setpgroup=0)
 
 
 class Deputies:
@@ -201,11 +169,10 @@ class Deputies:
         self,
         endpoint: WorkerEndpoint,
         subtasks: Subtasks,
-        main: Main,
         on_crash: Callable[[int], None],
     ) -> None:
         self._on_crash = on_crash  # gets the pid of a busy deputy that has died without SIGTERM
-        self._endpoint, self._subtasks, self._main = endpoint, subtasks, main
+        self._endpoint, self._subtasks = endpoint, subtasks
         self._idle: deque[Deputy] = deque()  # the most recently used one is last
         self._finishing: set[Deputy] = set()  # they have replied, and are not yet idle or ended
         self._lock = threading.Lock()
@@ -217,7 +184,7 @@ class Deputies:
             functions[key], key = definition, definition[2]  # continue with its initializer
         program = endpoint.slow.find_program(entry[-1])
         try:
-            deputy = self._take_idle(program) or Deputy(endpoint, self._main, program)
+            deputy = self._take_idle(program) or Deputy(endpoint, program)
         except OSError as error:
             self._report_loss(origin, -1, 0, f"no process could be started for it: {error}")
             return
@@ -353,7 +320,6 @@ class Deputies:
 
 def serve(link: Link, endpoint: WorkerEndpoint, subtasks: Subtasks) -> None:
     """In a deputy, run the node's tasks until it sends no more."""
-    os.setpgid(0, 0)  # a fork may get here before its parent has done that
     bind_subprocesses()
     link.send(endpoint.handle.participant)
     # No task may crash before the node has opened the report of this process's stack.
