@@ -211,3 +211,24 @@ def test_other_code_for_an_actor_is_refused_while_a_master_lives(unit, deploy):
     unit.expect("alone")
     assert deploy("module", REFUSED + ASK.replace("Model, ", ""), code=1) == "0 2"
     assert len(re.findall(r"runs another version of \S+model.py", unit.log)) == 2
+
+
+@pytest.mark.parametrize(("settings", "starts"), [("", 2), ("retries=0", 1)])
+def test_task_resumes_once_after_a_kill_of_all_processes_unless_forbidden(
+    unit, name, settings, starts
+):
+    source = f"""
+def job():
+    print("attempt", dsm.current().counter("attempts").add(), os.environ["RUN"], flush=True)
+    time.sleep(3600)
+if "id" not in cluster:
+    cluster["id"] = cluster.executor(detach=True, {settings}).submit(job).id
+print(repr(cluster.task(cluster["id"]).exception()), flush=True)
+"""
+    for attempt in range(1, starts + 1):
+        unit.start("-c", OPEN + source, name, RUN=f"run{attempt}")
+        unit.expect(f"attempt {attempt} run{attempt}")
+        unit.kill()
+    unit.start("-c", OPEN + source, name, RUN="final")
+    unit.expect(f"was lost {starts} times")
+    assert "final" not in unit.log
