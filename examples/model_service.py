@@ -30,7 +30,7 @@ def report(model, texts):
 
 def app(environ, start_response):
     cluster = dsm.open("reviews", nodes=1)
-    model = cluster.actor(Sentiment, name="sentiment")  # only the first call creates it
+    model = cluster.actor(Sentiment, name="sentiment", restart=True)  # or find it
     _, action, argument = environ["PATH_INFO"].split("/")
     if action == "score":
         answer = model.score(argument).result()

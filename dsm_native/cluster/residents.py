@@ -142,6 +142,7 @@ class Residents(ClusterState):
         kwargs: Mapping[str, Any] | None = None,
         *,
         name: str | None = None,
+        restart: bool = False,
     ) -> Actor[Instance]: ...
 
     @overload
@@ -154,12 +155,13 @@ class Residents(ClusterState):
         kwargs: Mapping[str, Any] | None = None,
         *,
         name: str | None = None,
+        restart: bool = False,
     ) -> Actor[Any]:
         """Create `cls(*args, **kwargs)` in a process of its own, or find the actor of a name.
 
         The actor runs one call at a time, and the calls of each process in order. If it is killed,
-        the constructor runs again, the running call raises `WorkerLostError`, and queued calls
-        continue. With a class, this method waits until the constructor has returned.
+        its calls raise `WorkerLostError`. With a class, this method replaces such an actor, and
+        waits until the constructor has returned.
 
         Args:
             cls: The class, or a function that returns the object. Omit it to find an actor.
@@ -169,20 +171,23 @@ class Residents(ClusterState):
                 actor already, that one is returned. It restarts first if its code has changed and
                 all its users have exited. A named actor ends with the cluster, and an unnamed one
                 with this process.
+            restart: Whether the constructor runs again after a kill. Only the running call then
+                fails, and the others continue with the new object.
 
         Returns:
             A handle. Each call of a method on it returns a `concurrent.futures.Future`.
 
         Raises:
             KeyNotFoundError: If no class is given and the name has no actor.
-            UsageError: If an argument is invalid, or the name has an actor of another class.
+            UsageError: If an argument is invalid, or the name has an actor of another class or
+                with other arguments.
             WorkerLostError: If the process ends during the constructor several times in a row.
             ClosedError: If the cluster is closed.
             Exception: Any exception of the constructor. No actor remains then.
         """
         from dsm_native.residents.actors import open_actor
 
-        return open_actor(self._open_handle("open the actor"), cls, args, kwargs, name)
+        return open_actor(self._open_handle("open the actor"), cls, args, kwargs, name, restart)
 
     def stop_actor(self, actor: Actor[Any] | str) -> None:
         """End an actor's process and free its name. Stopping a handle twice is harmless.

@@ -16,7 +16,9 @@ import _thread
 import contextlib
 import os
 import pickle
+import sys
 from collections import deque
+from collections.abc import Callable
 from concurrent import futures
 from typing import Any, NoReturn, TypeVar
 
@@ -58,6 +60,8 @@ IDLE_S = 0.25  # between rounds of the collector while nothing waits for a reply
 # A queue retains the blocks that these items have filled. They then hold errors in a full store.
 _RESERVING_ITEMS = [bytes(7000)] * 3
 _NO_BODY: messages.Body = (b"", ())
+_CREATE_AGAIN = "its state is gone; create it again with Cluster.actor, or pass restart=True"
+serving: dict[str, int] = {}  # in an actor: its id, and the thread that runs its methods
 
 
 class ActorFuture(ResidentFuture[Result]):
@@ -83,7 +87,34 @@ class ActorFuture(ResidentFuture[Result]):
     def _watch(self) -> None:
         self._link.caller.watch(self)
 
+    def _refuse_own_actor(self) -> None:
+        if serving.get(self._link.id) == _thread.get_ident() and not self.done():
+            raise UsageError(
+                f"cannot wait for {self._link.title}.{self._method}() in a method of that actor, "
+                "which runs one call at a time; call the method on self"
+            )
+
+    @property
+    def _waiters(self) -> list[Any]:
+        self._refuse_own_actor()
+        return super()._waiters
+
+    @_waiters.setter
+    def _waiters(self, waiters: list[Any]) -> None:
+        self._installed_waiters = waiters
+
+    def add_done_callback(self, fn: Callable[[futures.Future[Result]], object]) -> None:
+        """Call `fn(self)` in a background thread when the call finishes, or now if it has.
+
+        Args:
+            fn: The callback. Its exceptions go to `sys.unraisablehook`.
+        """
+        if serving and (asyncio := sys.modules.get("asyncio")) and asyncio._get_running_loop():
+            self._refuse_own_actor()  # this is how a coroutine waits
+        super().add_done_callback(fn)
+
     def _await_until(self, deadline: float) -> None:
+        self._refuse_own_actor()
         if not green():
             self._link.caller.receive(self, deadline)
         if self._state == "PENDING":
@@ -266,9 +297,11 @@ class Link:
     def _lost(self, future: ActorFuture[Any], pid: int) -> WorkerLostError:
         ending = self._describe_exit(pid) if pid else ""
         cause = f" (pid {pid}; {ending})" if ending else ""
+        record, _ = registry.read(self._handle, self.key)
+        remedy = "the actor restarts, so repeat the call if that is safe"
         return WorkerLostError(
             f"the call of {self.title}.{future._method}() was lost: the actor's process ended "
-            f"during it{cause}; the actor restarts, so repeat the call if that is safe",
+            f"during it{cause}; {remedy if record and record.restarts else _CREATE_AGAIN}",
             pid=pid,
             ending=ending,
         )
@@ -285,6 +318,16 @@ class Link:
                 f"cannot call the actor of {self.title}: it could not be restarted; create it "
                 f"again with Cluster.actor. The cause:\n{record.failure[1]}"
             )
+        if record.is_lost:
+            pid = record.process[0]
+            ending = self._describe_exit(pid)
+            cause = f" (pid {pid}; {ending})" if ending else ""
+            return WorkerLostError(
+                f"cannot call the actor of {self.title}: its process has ended{cause}; "
+                f"{_CREATE_AGAIN}",
+                pid=pid,
+                ending=ending,
+            )
         return None
 
     def check(self) -> None:
@@ -295,10 +338,13 @@ class Link:
         error = self._find_error(record)
         is_dead = record is None or pid != record.process[0] or not process_alive(*record.process)
         self.caller.drain()  # it holds all replies that preceded the observations above
+        if isinstance(error, WorkerLostError) and number:
+            self.deliver(number, LOST, pid)
         if error is not None or record is None:
             self.fail_all(error or ClosedError())
             if record is None or record.id != self.id:
                 self.caller.links.pop(self.id, None)
+            self._fields = None
             actor_records.delete_queue(self._queue)
             return
         if is_dead and number and registry.read(self._handle, self.key)[0] == record:

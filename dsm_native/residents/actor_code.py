@@ -12,11 +12,12 @@ import os
 import sys
 import zlib
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from dsm_native._base.value_digest import ByValue, digest_value, name_definition
 from dsm_native.shipping.namespaces import globals_of
 
 _LITERALS = (int, float, complex, bool, str, bytes, type(None))
@@ -147,3 +148,21 @@ def find_changed_module(modules: Modules) -> str:
         if roots[root] and _hash_file(file) not in (None, checksum):
             return file
     return ""
+
+
+class _ByName(ByValue):
+    def identify(self, definition: Any) -> str:
+        return name_definition(definition)  # its code is compared separately
+
+
+def digest_call(cls: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> str:
+    """Hash a constructor's arguments. One that `pickle` refuses counts only by its class."""
+
+    def describe(value: Any) -> str:
+        try:
+            return digest_value(value, {}, _ByName)
+        except Exception:
+            return name_definition(type(value))
+
+    named = sorted((name, describe(value)) for name, value in kwargs.items())
+    return digest_value((describe(cls), [*map(describe, args)], named), {})

@@ -9,6 +9,7 @@ so that the unit's clients can finish their requests.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import itertools
 import math
@@ -42,6 +43,7 @@ from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root, may_start
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import (
+    actor_calls,
     actor_code,
     actor_records,
     actor_updates,
@@ -89,6 +91,7 @@ class ActorProcess:
         """
         if registry.claim(self._handle, self._key, launch_key):
             self._launch_key = launch_key
+            actor_calls.serving[self._id] = _thread.get_ident()
             ending.set_holding(self._handle, ending.ACTORS, True)
             Thread(self._watch, (limit_exit,), name="dsm actor watch").start()
             with contextlib.suppress(ClosedError):

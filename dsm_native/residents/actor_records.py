@@ -6,6 +6,9 @@ record is written last and deleted first. `remove_leftovers` deletes what a kill
 A launch and a constructor call form a *definition*. A later creator of a named actor stores the
 next one, which takes effect when the actor has no process and the earlier creator has exited.
 
+An actor without `restart=True` is *lost* when its process dies after the constructor. Its record
+stays to explain that, until a creator replaces it by one with a new id.
+
 Each calling process has a queue for replies. PROGRESS holds these keys:
 
     caller                  present while the caller's queue may exist
@@ -88,7 +91,7 @@ def supervise(handle: Handle, key: str, is_awaited: bool = False) -> Resident | 
     if process_alive(*record.process):
         if key.startswith(NAMED):
             _seen_running.get(handle)[key] = record.id
-    elif record.failure is None:
+    elif record.failure is None and not record.is_lost:
         if record.next_definition and not has_creator(record):
             changes: Any = {"definition": record.next_definition, "next_definition": ()}
             redefine(handle, key, record, version, failed_starts=0, **changes)

@@ -20,7 +20,7 @@ from dsm_native._lifetime.proc import Stat
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native.exceptions import CodeMismatchError, DSMError
+from dsm_native.exceptions import CodeMismatchError, DSMError, UsageError
 from dsm_native.nodes.status import Process, identify_process
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents import actor_code, exits, registry
@@ -117,6 +117,21 @@ def stop_if_outdated(
     return True
 
 
+def check_arguments(
+    handle: Handle, key: str, record: Resident, restarts: bool, digest: str
+) -> None:
+    """Raise UsageError unless a running actor was created with the caller's arguments."""
+    data = cached_region(handle, LAUNCHES).get(record.launch_key)
+    has_others = data is not None and pickle.loads(data).arguments != digest
+    if has_others or record.restarts != restarts:
+        name = key.removeprefix(NAMED)
+        difference = "other arguments" if has_others else f"restart={record.restarts}"
+        raise UsageError(
+            f"cannot create actor {name!r}: it is running with {difference}; use another name, "
+            f"call stop_actor({name!r}) to replace it, or pass only name= to use it as it is"
+        )
+
+
 def _take_next_definition(handle: Handle, key: str, outdated: str) -> bool:
     """Replace the actor's outdated launch. Return False if another process has done that."""
     while True:
@@ -124,5 +139,5 @@ def _take_next_definition(handle: Handle, key: str, outdated: str) -> bool:
         if record is None or record.launch_key != outdated:
             return False
         changes: Any = {"definition": record.next_definition, "next_definition": ()}
-        if redefine(handle, key, record, version, **changes):
+        if redefine(handle, key, record, version, outdated=record.process, **changes):
             return True

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from dsm_native import attached
 from dsm_native._base.per_process import PerHandle, PerProcess
-from dsm_native._base.validation import check_object_name
+from dsm_native._base.validation import check_flag, check_object_name
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
@@ -20,7 +20,7 @@ from dsm_native.nodes.relay import start_relay
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, actor_updates, registry
 from dsm_native.residents.actor_calls import ActorFuture, link_to
-from dsm_native.residents.actor_code import Definitions, describe_definitions
+from dsm_native.residents.actor_code import Definitions, describe_definitions, digest_call
 from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, UNNAMED
 from dsm_native.residents.registry import NO_PROCESS, Resident
 from dsm_native.residents.storage import restore_headroom
@@ -42,6 +42,13 @@ _offered: PerHandle[dict[str, str]] = PerHandle(lambda _: {})  # actor ids by ke
 _used: PerHandle[dict[str, str]] = PerHandle(lambda _: {})  # actor ids by key
 # By actor id, the shared memory of the constructor's arguments, which a restart opens again.
 _shared: PerHandle[dict[str, list[Any]]] = PerHandle(lambda _: {}, close=dict.clear)
+
+
+class Constructor(NamedTuple):
+    """The call that creates an actor's object, and a digest of its arguments if it has a name."""
+
+    call: tuple[Any, tuple[Any, ...], dict[str, Any]]
+    digest: str
 
 
 class Actor(Generic[Instance_co]):
@@ -99,10 +106,13 @@ def find_actor(handle: Handle, name: str) -> Actor[Any]:
     return Actor(handle, key, record.id, record.title)
 
 
-def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | None) -> Actor[Any]:
+def open_actor(
+    handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | None, restart: bool
+) -> Actor[Any]:
     """See `Cluster.actor`."""
+    check_flag("restart", restart)
     if cls is None:
-        if name is None or args or kwargs:
+        if name is None or args or kwargs or restart:
             raise UsageError(
                 "cannot open an actor without a class; pass one to create the actor, or pass only "
                 "name= to find it"
@@ -119,9 +129,11 @@ def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | Non
         raise UsageError(f"kwargs must be a mapping with str keys, not {kwargs!r}")
     actor_id = actor_records.new_identity().hex()
     key = UNNAMED + actor_id if name is None else NAMED + check_object_name(name)
-    wanted = Resident(actor_id, name_of(cls), process_self() if name is None else NO_PROCESS)
+    creator = process_self() if name is None else NO_PROCESS
+    wanted = Resident(actor_id, name_of(cls), creator, restarts=bool(restart))
+    digest = "" if name is None else digest_call(cls, args, kwargs)
     try:
-        record = _open(handle, key, wanted, (cls, tuple(args), dict(kwargs)))
+        record = _open(handle, key, wanted, Constructor((cls, tuple(args), dict(kwargs)), digest))
     except CodeMismatchError:
         _offered.get(handle).pop(key, None)  # so that the next call compares again
         raise
@@ -134,7 +146,7 @@ def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | Non
     return Actor(handle, key, record.id, record.title)
 
 
-def _open(handle: Handle, key: str, wanted: Resident, constructor: Any) -> Resident:
+def _open(handle: Handle, key: str, wanted: Resident, constructor: Constructor) -> Resident:
     """Return the record of a ready actor, after restarting it if its code is outdated."""
     offer = None
     if attached.own() is None:
@@ -144,16 +156,18 @@ def _open(handle: Handle, key: str, wanted: Resident, constructor: Any) -> Resid
             return record
         offer = _offer(handle, key, wanted, constructor)
     record = _await_ready(handle, key, wanted, constructor)
-    if key.startswith(NAMED) and attached.own() is None:
-        if offer and actor_updates.stop_if_outdated(handle, key, record, offer):
-            record = _await_ready(handle, key, wanted, constructor)
-        if _used.get(handle).get(key) != record.id:
-            actor_updates.add_user(handle, record)
-            _used.get(handle)[key] = record.id
+    is_user = key.startswith(NAMED) and attached.own() is None
+    if is_user and offer and actor_updates.stop_if_outdated(handle, key, record, offer):
+        record = _await_ready(handle, key, wanted, constructor)
+    if record.id != wanted.id:
+        actor_updates.check_arguments(handle, key, record, wanted.restarts, constructor.digest)
+    if is_user and _used.get(handle).get(key) != record.id:
+        actor_updates.add_user(handle, record)
+        _used.get(handle)[key] = record.id
     return record
 
 
-def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -> Resident:
+def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Constructor) -> Resident:
     """Create the actor unless its key has one, and wait until a constructor has returned."""
     is_created, awaited, first_starts = False, "", None
     while True:
@@ -175,12 +189,16 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
         elif record.failure is not None:
             time.sleep(20 * _READY_POLL_S)  # its creator may be about to read the failure
             actor_records.remove(handle, key, record.id)
+        elif record.is_lost and record.id not in (wanted.id, awaited):
+            actor_records.remove(handle, key, record.id)
         elif record.title != wanted.title:
             raise UsageError(
                 f"cannot create actor {key.removeprefix(NAMED)!r} from {wanted.title}: an actor "
                 f"of {record.title} has that name; use another name, or call stop_actor first"
             )
-        elif record.is_ready and (record.starts != first_starts or process_alive(*record.process)):
+        elif record.is_ready and (
+            record.starts != first_starts or process_alive(*record.process) or record.is_lost
+        ):
             return record
         else:
             awaited = record.id
@@ -203,18 +221,20 @@ def _create(handle: Handle, key: str, record: Resident, call: bytes) -> bool:
     return registry.write(handle, key, 0, record)
 
 
-def _offer(handle: Handle, key: str, wanted: Resident, constructor: Any) -> Definitions | None:
+def _offer(
+    handle: Handle, key: str, wanted: Resident, constructor: Constructor
+) -> Definitions | None:
     """Store this process's definition as the next one of an existing actor.
 
     Returns:
         Its description, if this is the process's first offer and it does not take effect by itself.
     """
     record, _ = registry.read(handle, key)
-    if record is None or record.failure is not None:
+    if record is None or record.failure is not None or record.is_lost:
         return None
     propose = partial(_propose, handle, key, wanted)
     if not process_alive(*record.process) and not actor_records.has_creator(record):
-        if record.title == wanted.title:
+        if (record.title, record.restarts) == (wanted.title, wanted.restarts):
             _define(handle, wanted, constructor, propose)
         else:
             actor_records.remove(handle, key, record.id)
@@ -241,7 +261,7 @@ def _propose(handle: Handle, key: str, wanted: Resident, call: bytes) -> bool:
 
 
 def _define(
-    handle: Handle, record: Resident, constructor: Any, enter: Callable[[bytes], bool]
+    handle: Handle, record: Resident, constructor: Constructor, enter: Callable[[bytes], bool]
 ) -> Definitions | None:
     """Store a launch under the record's id, and keep it if `enter` accepts the pickled call.
 
@@ -251,11 +271,15 @@ def _define(
     held: list[Any] = []
     parts: list[Any] = []
     with importing_modules_by_value(), allowing_copies():
-        data = pickled(constructor, by_value=parts, views=partial(refer, held))
+        data = pickled(constructor.call, by_value=parts, views=partial(refer, held))
     definitions = describe_definitions(parts)
     renew(handle.name, True)
     launch = registry.describe_launch(
-        handle.name, current_environment(), is_nested=True, definitions=definitions
+        handle.name,
+        current_environment(),
+        is_nested=True,
+        definitions=definitions,
+        arguments=constructor.digest,
     )
     is_created = False
     restore_headroom(handle)

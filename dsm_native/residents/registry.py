@@ -60,6 +60,8 @@ class Resident(NamedTuple):
     # The keys of an actor's launch and constructor call, if they differ from `id`.
     definition: tuple[str, ...] = ()
     next_definition: tuple[str, ...] = ()  # that of the latest other creator
+    restarts: bool = True  # whether a ready process gets a successor when it dies
+    outdated: Process = NO_PROCESS  # it gets one anyway, because it is stopped for other code
 
     @property
     def launch_key(self) -> str:
@@ -80,6 +82,12 @@ class Resident(NamedTuple):
     def is_ready(self) -> bool:
         """Whether the latest process has finished starting."""
         return self.starts > 0 and self.failed_starts == 0
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether an actor's object is gone for good."""
+        is_final = self.is_ready and not self.restarts and self.process != self.outdated
+        return is_final and not process_alive(*self.process)
 
     def with_process(self, process: Process) -> Resident:
         """Return the record after a start of this process."""
@@ -114,18 +122,17 @@ class Launch(NamedTuple):
     environment: Any
     definitions: Any = None  # these two describe the code of a named actor (actor_code.py)
     modules: Any = None
+    arguments: str = ""  # a digest of its constructor's arguments
 
 
-def describe_launch(
-    cluster: str, environment: Any, is_nested: bool, definitions: Any = None
-) -> bytes:
+def describe_launch(cluster: str, environment: Any, is_nested: bool, **actor: Any) -> bytes:
     """Return the pickled `Launch` of a resident that resembles this process.
 
     Args:
         cluster: The cluster's name.
         environment: The `NodeEnvironment` that it adopts.
         is_nested: Whether tasks may wait for the resident, so that its own tasks count as nested.
-        definitions: The description of the code that an actor gets by value.
+        **actor: The fields of the launch that describe an actor.
     """
     around = [name for name in import_guard.enclosing() if name != cluster]
     variables = {
@@ -134,7 +141,7 @@ def describe_launch(
         import_guard.WITHIN: ":".join(around + [cluster] * is_nested),
     }
     words = [*command()[:-1], PROGRAM]
-    return pickle.dumps(Launch(words, make_absolute(""), variables, environment, definitions), 5)
+    return pickle.dumps(Launch(words, make_absolute(""), variables, environment, **actor), 5)
 
 
 def is_in_use(handle: Handle) -> bool:
@@ -178,7 +185,7 @@ def claim(handle: Handle, key: str, launch_key: str) -> bool:
             record = Resident(launch_key)
         if record is None or record.launch_key != launch_key or record.failure is not None:
             return False
-        if process_alive(*record.process):
+        if process_alive(*record.process) or record.is_lost:
             return record.process == process_self()
         if write(handle, key, version, record.with_process(process_self())):
             return True

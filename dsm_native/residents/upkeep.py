@@ -115,7 +115,8 @@ def list_queued(handle: Handle) -> list[dict[str, str]]:
 
 def _describe_actor(key: str, record: Resident, queued: int) -> dict[str, Any]:
     is_alive = process_alive(*record.process)
-    state = "failed" if record.failure else "ready" if is_alive and record.is_ready else "starting"
+    state = "ready" if is_alive and record.is_ready else "starting"
+    state = "failed" if record.failure or record.is_lost else state
     return {
         "name": key.removeprefix(NAMED) if key.startswith(NAMED) else None,
         "class": record.title,

@@ -142,7 +142,7 @@ def test_only_a_queued_call_can_be_cancelled(one, journal):
 
 
 def test_kill_fails_the_running_call_and_queued_calls_continue(one):
-    actor = one.actor(Journal, ("killed",))
+    actor = one.actor(Journal, ("killed",), restart=True)
     pid = actor.pid().result()
     actor.add("forgotten")
     running, queued = actor.hold("never"), [actor.add(number) for number in range(3)]
@@ -158,6 +158,68 @@ def test_kill_fails_the_running_call_and_queued_calls_continue(one):
     await_exit(pid)
     with pytest.raises(dsm.InitializerError, match="no model file"):
         actor.pid().result(TIMEOUT_S)
+    one.stop_actor(actor)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_killed_actor_stays_dead_until_it_is_created_again(one, is_busy):
+    label = f"lost {is_busy}"
+    actor = one.actor(Journal, (label,), name=label)
+    pid, calls = actor.pid().result(), []
+    if is_busy:
+        calls = [actor.hold("never"), actor.add(1)]
+        eventually(calls[0].running, "the call has started")
+    os.kill(pid, signal.SIGKILL)
+    await_exit(pid)
+    for call in calls:
+        assert call.exception(TIMEOUT_S).pid == pid
+    for handle in (actor, actor, one.actor(name=label)):
+        with pytest.raises(dsm.WorkerLostError, match=r"SIGKILL.*restart=True"):
+            handle.add(2).result(TIMEOUT_S)
+    assert one[f"{label} constructed"] == 1
+    assert one.actor(Journal, (label,), name=label).add(3).result(TIMEOUT_S) == 1
+    with pytest.raises(dsm.ClosedError):
+        actor.add(4)
+    one.stop_actor(label)
+
+
+def test_name_refuses_other_arguments_but_accepts_equal_ones(one):
+    def create(size, *words, **options):
+        table = {"words": set(words), "array": np.arange(size), "function": lambda: 0}
+        return one.actor(dict, (table,), name="table", **options)
+
+    actor = create(3, 0, 8)
+    assert create(3, 8, 0) == one.submit(lambda: dsm.current().actor(name="table")).result()
+    with pytest.raises(dsm.UsageError, match="other arguments"):
+        create(4, 0, 8)
+    with pytest.raises(dsm.UsageError, match="restart=False"):
+        create(3, 0, 8, restart=True)
+    assert len(actor.get("array").result()) == 3
+    one.stop_actor(actor)
+
+
+def test_method_that_waits_for_its_own_actor_raises(one):
+    class Selfish:
+        def ask(self, own, wait):
+            self.call = own.answer()
+            return wait(self.call)
+
+        async def ask_async(self, own):
+            return await asyncio.wrap_future(own.answer())
+
+        def answer(self):
+            return 42
+
+        def collect(self):
+            return self.call.result(TIMEOUT_S) if self.call.done() else None
+
+    actor = one.actor(Selfish)
+    waits = [lambda call: call.result(), lambda call: futures.wait([call])]
+    for call in [*(actor.ask(actor, wait) for wait in waits), actor.ask_async(actor)]:
+        with pytest.raises(dsm.UsageError, match="method of that actor"):
+            call.result(TIMEOUT_S)
+    assert actor.ask(actor, lambda call: "sent").result(TIMEOUT_S) == "sent"
+    eventually(lambda: actor.collect().result(TIMEOUT_S) == 42, "the call has run")
     one.stop_actor(actor)
 
 

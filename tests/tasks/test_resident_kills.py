@@ -80,7 +80,10 @@ def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
     print("seed", seed)
     rng, numbers, calls, actor_kills = random.Random(seed), itertools.count(), [], 0
     with dsm.open(name, nodes=2) as cluster:
-        journal, accepted = cluster.actor(Journal, name="journal"), cluster.region("accepted")
+        journal, accepted = (
+            cluster.actor(Journal, name="journal", restart=True),
+            cluster.region("accepted"),
+        )
         for _ in range(length(2, 60)):
             count = len(accepted)
             with started(SUBMITTER, name) as submitter:
