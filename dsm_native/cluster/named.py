@@ -197,7 +197,7 @@ class NamedObjects(ClusterState):
     def queue(
         self, name: str, maxsize: Count | None = None, acknowledge: bool | None = None
     ) -> Queue:
-        """Open or create a first-in, first-out queue.
+        """Open or create a first-in, first-out queue. An omitted setting stays as it was.
 
         Args:
             name: The queue's name, 1 to 255 bytes.
@@ -212,22 +212,22 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If an argument is invalid, or the existing queue differs in `acknowledge`.
         """
-        from dsm_native.sync.queues import MAXSIZE_MAX
+        from dsm_native.sync import queue_settings
+        from dsm_native.sync.queues import MAXSIZE_MAX, Queue
 
         capacity = (
             0 if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
         )
-        opened = self._open_queue(name, capacity, acknowledge)
-        if maxsize is not None:
-            self._retune(opened, "maxsize of queue", capacity)
-        return opened
-
-    def _open_queue(self, name: str, maxsize: int, acknowledge: bool | None) -> Queue:
-        from dsm_native.sync.queues import Queue
-
-        opened = Queue(self._handle, check_object_name(name), maxsize, bool(acknowledge))
+        handle, name = self._handle, check_object_name(name)
+        stored = queue_settings.read_settings(handle, name) or queue_settings.DEFAULTS
+        limit = stored[0] if maxsize is None else capacity
+        acknowledges = stored[1] if acknowledge is None else bool(acknowledge)
+        opened: Queue = Queue(handle, name, limit, acknowledges)
         self._agree("queue", name, acknowledge=(acknowledge, bool(opened.acknowledge)))
         opened._remove_orphans()
+        if maxsize is not None:
+            self._retune(opened, "maxsize of queue", capacity)
+        queue_settings.write_settings(handle, name, opened.maxsize, bool(opened.acknowledge))
         return opened
 
     def channel(

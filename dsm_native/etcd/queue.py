@@ -31,7 +31,7 @@ from dsm_native.sync.queues import (
     Delivery,
     Queue,
     check_acknowledged,
-    warn_if_interrupted,
+    is_interrupted,
 )
 
 if TYPE_CHECKING:
@@ -260,9 +260,10 @@ class EtcdQueue(Generic[Item]):
         delivery = EtcdDelivery(self, claims.popleft(), None)
         if not claims:
             del self._open_claims[consumer]
-        if open_items.held.pop(id(delivery._etcd_claim), None):  # the delivery requeues it from now
-            warn_if_interrupted(self.name)
-        delivery.ack()
+        if is_interrupted(delivery._etcd_claim):
+            delivery.nack()
+        else:
+            delivery.ack()
 
     def _read_unfinished(self) -> QueueState | None:
         state = self._store.read()

@@ -18,7 +18,6 @@ import struct
 from _blake2 import blake2b  # importing hashlib would load OpenSSL into every node
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS, check_node
 from dsm_native._native.cluster.handle import Handle, handles
 from dsm_native._native.cluster.members import sizes
@@ -434,18 +433,16 @@ def merge_clocks(handle: Handle, died: bool, *key: Any) -> None:
     if is_marked != (key[0] == BINARY_SEMAPHORE):
         _mark_unreleased(handle, key, not is_marked)
     if key[0] == "key" or key[0] in ("lock", BINARY_SEMAPHORE) and key[1][:1] != "\0":
-        locked_updates.note_acquire(handle, key, _warn_of_locked_update)
+        locked_updates.note_acquire(handle, key, _refuse_locked_update)
 
 
-def _warn_of_locked_update(region: ReplicatedRegion) -> None:
+def _refuse_locked_update(region: ReplicatedRegion) -> None:
     merges = getattr(region, "conflict", "first_write_wins") != "first_write_wins"
     if not merges and len(region.members) > 1:
-        warn(
-            "region %r is eventual, so a read under a lock may miss the writes of the previous "
-            "holder, and the put that follows then loses them; use a causal or strong region, or "
-            'read with get(key, consistency="strong")',
-            region.name,
-            once=("locked update", region._handle.name, region.name),
+        raise UsageError(
+            f"cannot put a key of region {region.name!r} after reading it under a lock: an "
+            "eventual read may miss the writes of the previous holder. Nothing was changed; use a "
+            'causal or strong region, or read with get(key, consistency="strong")'
         )
 
 

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dsm_native._base.awaiting import give_way
-from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import open_items
 from dsm_native._native.parsing import Duration
@@ -35,7 +34,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.steps import defer_step, run_step
-from dsm_native.sync import waiting
+from dsm_native.sync import queue_settings, waiting
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -143,14 +142,13 @@ class Delivery(Generic[Item]):
             self.nack()
 
 
-def warn_if_interrupted(name: str) -> None:
-    """Report a task that acknowledges an item of this queue while an interrupt unwinds it."""
-    if isinstance(sys.exception(), KeyboardInterrupt):
-        warn(
-            "an interrupted task has called task_done() of queue %r, so its item will not be "
-            "delivered again; use `with queue.take() as item:` instead of a `finally` clause",
-            name,
-        )
+def is_interrupted(claim: object) -> bool:
+    """Stop tracking an open item. Return whether an interrupt unwinds the task that got it.
+
+    A `finally` clause then calls `task_done` for an item that the task has not processed.
+    """
+    is_of_task = open_items.held.pop(id(claim), None) is not None
+    return is_of_task and isinstance(sys.exception(), KeyboardInterrupt)
 
 
 class Queue(QueueCore, Generic[Item]):
@@ -219,6 +217,7 @@ class Queue(QueueCore, Generic[Item]):
         """Release the name and discard the waiting items. See `Lock.delete`."""
         super().delete()
         self._remove_items()
+        queue_settings.write_settings(self._handle, self.name, *queue_settings.DEFAULTS)
 
     @staticmethod
     def _consumer() -> Any:
@@ -269,9 +268,10 @@ class Queue(QueueCore, Generic[Item]):
         if not self.acknowledge:
             self._count_done()
             return
-        self._acknowledge(*(claim := self._next_open()))
-        if open_items.held.pop(id(claim), None):
-            warn_if_interrupted(self.name)
+        if is_interrupted(claim := self._next_open()):
+            self._requeue(claim)
+        else:
+            self._acknowledge(*claim)
 
     def join(self, timeout: Duration | None = None) -> bool:
         """Wait until every item that was put is done.

@@ -1,8 +1,10 @@
-"""The warning about a read-modify-write of an eventual region under a lock."""
+"""A read-modify-write of an eventual region under a lock is refused."""
 
 from __future__ import annotations
 
 import pytest
+
+import dsm_native as dsm
 
 
 def highest(siblings):
@@ -20,16 +22,18 @@ def increment(region):
 
 
 @pytest.mark.parametrize("kind", ["key", "named", "semaphore", "key at a node"])
-def test_locked_increment_gets_one_warning(triple, label, caplog, kind):
+def test_locked_increment_is_refused(triple, label, kind):
     region = open_region(triple, label)
     if kind == "key at a node":
         region = region.at(1)
     locks = {"named": lambda: triple.lock(label), "semaphore": lambda: triple.semaphore(label, 1)}
     for _ in range(2):
-        with locks.get(kind, lambda: region.lock("n"))():
+        with (
+            locks.get(kind, lambda: region.lock("n"))(),
+            pytest.raises(dsm.UsageError, match="eventual"),
+        ):
             increment(region)
-    (message,) = caplog.messages
-    assert f"region {label!r} is eventual" in message
+    assert region.get("n", consistency="strong") == 0
 
 
 CORRECT = {
@@ -43,19 +47,20 @@ CORRECT = {
 
 
 @pytest.mark.parametrize("update", CORRECT)
-def test_update_that_loses_nothing_gets_no_warning(triple, label, caplog, update):
+def test_update_that_loses_nothing_is_accepted(triple, label, update):
     region = open_region(triple, label)
     with region.lock("n"):
         CORRECT[update](region)
+    before = region["n"]
     increment(region)  # without the lock, the program expects no exclusion
-    assert not caplog.messages
+    assert region["n"] == before + 1
 
 
 @pytest.mark.parametrize(
     "settings", [{"consistency": "causal"}, {"conflict": highest}], ids=["causal", "merged"]
 )
-def test_region_that_loses_no_write_gets_no_warning(triple, label, caplog, settings):
+def test_region_that_loses_no_write_is_accepted(triple, label, settings):
     region = open_region(triple, label, **settings)
     with region.lock("n"):
         increment(region)
-    assert not caplog.messages
+    assert region["n"] == 1

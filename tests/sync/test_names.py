@@ -10,6 +10,8 @@ from children import Child, forever
 from processes import eventually, run
 
 import dsm_native as dsm
+from dsm_native.regions.hidden import cached_region
+from dsm_native.sync import queue_settings
 
 
 def test_unused_names_are_reclaimed(nodeless):
@@ -21,6 +23,19 @@ def test_unused_names_are_reclaimed(nodeless):
         with nodeless.lock(f"lock {number}"), nodeless.condition(f"condition {number}"):
             indices.add(answer._index)
     assert len(indices) < 20
+
+
+def test_idle_queue_retains_its_settings_until_it_is_deleted(nodeless, monkeypatch):
+    monkeypatch.setattr(queue_settings, "RETAINED", 64)
+    monkeypatch.setattr(queue_settings, "_REFRESH_NS", 0)
+    nodeless.queue("jobs", 5, acknowledge=True), nodeless.queue("events", 7)
+    for number in range(1000):
+        nodeless.queue(f"answer {number}", 1)
+        assert number % 50 or nodeless.queue("events").maxsize == 7
+    assert len(cached_region(nodeless._handle, queue_settings.REGION)) < 100
+    assert (nodeless.queue("jobs").maxsize, nodeless.queue("jobs").acknowledge) == (5, True)
+    nodeless.queue("events", 0), nodeless.queue("jobs").delete()
+    assert (nodeless.queue("events").maxsize, nodeless.queue("jobs").acknowledge) == (0, False)
 
 
 @pytest.mark.parametrize("deletes", [False, True])

@@ -96,7 +96,7 @@ def test_interrupted_task_requeues_the_item_of_its_exited_thread(shop):
     assert shop.map(process_one, range(3)) == ["a", "b", "c"]
 
 
-def test_acknowledgement_during_an_interrupt_is_reported(capfd, shop):
+def test_acknowledgement_during_an_interrupt_requeues_the_item(shop):
     def acknowledge_finally():
         try:
             hold(1)
@@ -104,8 +104,7 @@ def test_acknowledgement_during_an_interrupt_is_reported(capfd, shop):
             sys.jobs.task_done()
 
     interrupt(shop, shop.submit(acknowledge_finally))
-    assert shop.map(process_one, range(2)) == ["b", "c"]
-    assert capfd.readouterr().err.count("will not be delivered again") == 1
+    assert shop.map(process_one, range(3)) == ["a", "b", "c"]
 
 
 def test_item_of_a_thread_that_outlives_an_interrupted_task_is_requeued(shop):

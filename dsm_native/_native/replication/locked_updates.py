@@ -1,4 +1,4 @@
-"""Notices a read-modify-write of an eventual region under a lock, which can lose updates.
+"""Detects a read-modify-write of an eventual region under a lock, which can lose updates.
 
 A lock passes on no writes of an eventual region, because its calls must never wait for another
 replica. regions/sessions.py reports the locks, and the replicas report their calls while `held` is
