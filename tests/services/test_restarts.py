@@ -105,7 +105,7 @@ class Busy:
 
 def test_sigterm_without_a_stop_ends_a_busy_actor_and_its_forks(name):
     with dsm.Cluster(name=name, nodes=1, stripes=16) as cluster:
-        actor = cluster.actor(Busy)
+        actor = cluster.actor(Busy, restart=True)
         running, queued = actor.hang(), actor.terminate_child()
         os.kill(cluster.default.wait("pid", newer_than=0)[0], signal.SIGTERM)
         with pytest.raises(dsm.WorkerLostError, match="SIGTERM"):

@@ -72,7 +72,7 @@ with dsm.{opening}, nodes=2, stripes=16) as cluster:
 def test_calls_that_a_draining_client_awaits_succeed_and_leave_no_process(unit, name):
     source = """
 cluster = dsm.open(name, nodes=1, stripes=16, linger=None)
-model = cluster.actor(dict, ({1: 2},), name="model")
+model = cluster.actor(dict, ({1: 2},), name="model", restart=True)
 await_stop()
 assert model.get(1).result() == cluster.submit(abs, -2).result() == 2
 jobs = cluster.executor(detach=True)

@@ -255,7 +255,8 @@ class Process:
         dsm.open(sys.argv[1])
         return os.getpid()
 cluster = dsm.open(sys.argv[1])
-print(cluster.actor(Process).pid().result(), cluster.actor(Process, name="a").pid().result())
+named = cluster.actor(Process, name="a", restart=True)
+print(cluster.actor(Process).pid().result(), named.pid().result())
 """
     with dsm.open(name) as cluster:
         unnamed, named = map(int, run(source, name).stdout.split())
@@ -285,7 +286,7 @@ def store():
     with lock:
         cluster["order"] = Order(clerk.count().result())
 
-clerk = cluster.actor(Clerk, name="clerk")
+clerk = cluster.actor(Clerk, name="clerk", restart=True)
 """)
     user = """
 import os, shop

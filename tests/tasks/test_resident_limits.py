@@ -42,7 +42,7 @@ class Servant:
 
 def open_submit(cluster, kind, **settings):
     if kind == "actor":
-        return cluster.actor(Servant).run
+        return cluster.actor(Servant, restart=True).run
     return cluster.executor(detach=True, **settings).submit
 
 
