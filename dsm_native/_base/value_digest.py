@@ -10,7 +10,7 @@ from types import FunctionType, SimpleNamespace
 from typing import Any
 
 _BUILT_IN = {str, int, float, bool, bytes, type(None), tuple, list, dict}
-_CACHED = type(functools.cache(abs))
+CACHED = type(functools.cache(abs))
 _FROZEN_MODULE = "dsm_native._native.frozen.frozen"
 
 
@@ -36,7 +36,7 @@ class ByValue(pickle.Pickler):
         if kind.__module__ == "torch.storage" and hasattr(value, "untyped"):
             data = sys.modules["torch"].empty(0, dtype=sys.modules["torch"].uint8)
             return value.dtype, data.set_(value.untyped().cpu()).numpy()  # not its address
-        if kind is FunctionType or kind is _CACHED or isinstance(value, type):
+        if kind is FunctionType or kind is CACHED or isinstance(value, type):
             self.definitions[value] = None
             return self.identify(value)
         return None

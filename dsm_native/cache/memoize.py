@@ -14,19 +14,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import hashlib
 import inspect
-import pickle
-import sys
 import threading
 from collections.abc import Callable
 from functools import partial
 from posix import urandom
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
+from dsm_native._base.value_digest import CACHED, ByValue, digest_value, name_definition
 from dsm_native._frozen.bytecode import hash_text, summarize
 from dsm_native._frozen.fingerprint import ABSENT, Fingerprint
 from dsm_native._native.caches.cache import Bindings, Calls, Omitted, Parameters, call_key
@@ -53,11 +51,8 @@ R_co = TypeVar("R_co", covariant=True)
 
 # Types whose values are equal only if their reprs are.
 _PLAIN = frozenset({str, int, bytes, float, bool, type(None), Omitted})
-_BUILT_IN = _PLAIN | {tuple, list, dict}
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
-_CACHED = type(functools.cache(int))
 _FORWARDING = [inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD]
-_FROZEN_MODULE = "dsm_native._native.frozen.frozen"
 _WRITTEN_MAX = 240  # the most characters in a call's key
 _DEFINITIONS_MAX = 256  # whose fingerprints a process retains for arguments
 _UNKNOWN: tuple[str | None, Bindings | None] = None, None
@@ -95,27 +90,7 @@ class _Place:
             ) from error
 
 
-class _ByValue(pickle.Pickler):
-    """Gives equal arguments equal pickles, regardless of hash seed and object identity."""
-
-    definitions: dict[Any, None]  # receives the functions and classes, which count by their names
-
-    def persistent_id(self, value: Any) -> Any:
-        if (kind := type(value)) in _BUILT_IN:
-            return None
-        if kind is set or kind is frozenset:
-            return kind.__name__, *sorted(_digest(it, self.definitions) for it in value)
-        if kind.__module__ == _FROZEN_MODULE and hasattr(value, "copy"):
-            return (value.copy(),)  # the pickle of a frozen container has a random seed
-        if kind is FunctionType or kind is _CACHED or isinstance(value, type):
-            self.definitions[value] = None
-            named = getattr(sys.modules.get(value.__module__), value.__qualname__, None)
-            if id(named) == id(value):
-                return _name(value)
-        return None
-
-
-class _ByClosure(_ByValue):
+class _ByClosure(ByValue):
     """Gives functions equal pickles if they have the same names, closures and defaults."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -139,23 +114,7 @@ class _ByClosure(_ByValue):
             with contextlib.suppress(ValueError):  # an empty cell
                 bound.append(cell.cell_contents)
         code = summarize(value.__code__).digest if value.__name__ == "<lambda>" else None
-        return _name(value), code, bound
-
-
-def _digest(
-    value: Any, definitions: dict[Any, None], by: type[_ByValue] = _ByValue, fast: bool = True
-) -> str:
-    digest = hashlib.blake2b(digest_size=16)
-    # Protocol 5 would distinguish read-only arrays.
-    pickler = by(SimpleNamespace(write=digest.update), 4)
-    pickler.fast, pickler.definitions = fast, definitions
-    try:
-        pickler.dump(value)
-    except (ValueError, RecursionError):  # it contains itself
-        if not fast:
-            raise
-        return _digest(value, definitions, by, False)
-    return digest.hexdigest()
+        return name_definition(value), code, bound
 
 
 def _key(
@@ -179,7 +138,7 @@ def _key(
             pass
     try:
         call = arguments, sorted(named.items())
-        return f"{prefix}(#{_digest(call, {} if definitions is None else definitions)})"
+        return f"{prefix}(#{digest_value(call, {} if definitions is None else definitions)})"
     except Exception as error:
         raise KeyTypeError(
             f"cannot memoize a call of {prefix.partition('@')[0]}: its arguments must be picklable "
@@ -187,14 +146,9 @@ def _key(
         ) from error
 
 
-def _name(function: Callable[..., Any]) -> str:
-    module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
-    return f"{module}.{function.__qualname__}"
-
-
 def _identity(function: Callable[..., Any], variant: str) -> str:
     """Return the start of a function's keys."""
-    return f"{_name(function)}@{variant}"
+    return f"{name_definition(function)}@{variant}"
 
 
 def _watch(*fingerprints: Fingerprint) -> Bindings:
@@ -212,7 +166,7 @@ def _read_parameters(function: Callable[..., Any]) -> Parameters:
     A decorator may add arguments of its own, so the defaults of the function below it do not apply.
     """
     try:
-        signature = inspect.signature(function, follow_wrapped=type(function) is _CACHED)
+        signature = inspect.signature(function, follow_wrapped=type(function) is CACHED)
         is_certain = [it.kind for it in signature.parameters.values()] != _FORWARDING
         parameters = (signature if is_certain else inspect.signature(function)).parameters.values()
     except (TypeError, ValueError):  # some built-in functions have none
@@ -325,7 +279,7 @@ class _Subject:
             self.function, stop=lambda it: inspect.isfunction(it) or inspect.ismethod(it)
         )
         try:
-            return _digest(plain, {}, _ByClosure)
+            return digest_value(plain, {}, _ByClosure)
         except Exception:  # so only the copies of this function share its results
             return self.unique
 
