@@ -492,10 +492,10 @@ def test_named_cluster_that_is_not_running_is_not_started(name):
         dsm.memoize("results", cluster=name)(abs)(-1)
 
 
-def test_equal_tensors_share_a_result_only_through_a_key(nodeless):
+def test_equal_tensors_share_a_result(nodeless):
     torch = pytest.importorskip("torch")
-    tensors = torch.ones(3), torch.ones(3)
-    for count, key in (2, None), (1, lambda tensor: tensor.numpy()):
-        length = dsm.memoize(f"lengths{count}", key=key, cluster=nodeless)(len)
-        assert [*map(length, tensors)] == [3, 3]
-        assert length.cache_info().currsize == count
+    numbers = torch.arange(4.0)
+    tensors = numbers, numbers.clone(), numbers[:2], numbers[2:], numbers + 1, numbers.bfloat16()
+    total = dsm.memoize("totals", cluster=nodeless)(lambda tensor: int(tensor.sum()))
+    assert [*map(total, tensors)] == [6, 6, 1, 5, 10, 6]
+    assert total.cache_info().currsize == 5
