@@ -282,6 +282,8 @@ cdef class OwnerEnd(QueueEnd):
             encoded, error, interruption = convert(request[1].dump, request)
         else:
             encoded, error, interruption = convert(dump_call, request)
+            if error is None:
+                return encoded, None, interruption
             if isinstance(error, (PicklingError, AttributeError)) and self.dump_refused is not None:
                 encoded, error, interruption = convert(self.dump_refused, request)
         return encoded, None if error is None else self.errors.for_unsent_call(error), interruption

@@ -20,11 +20,12 @@ cdef extern from "os/os_budget.h" nogil:
 cdef enum:
     ALLOWANCE_BYTES = 32 << 20
     BUDGET_SHARE = 8
+    READING_BYTES = 128 << 20  # of results after a late read, for which its reader counts as active
     UNMEASURED_BYTES = 8 << 20  # of results, before the budget and the process are measured
     SMALL_RESULT_BYTES = 1024  # a future takes more memory than such a result
     SMALL_FACTOR = 16  # a result does not wait because of one that is this many times larger
     RESULT_OVERHEAD_BYTES = 200  # of the objects that hold a result
-    SLOW_NS_PER_BYTE = 5  # for results that only an iterator needs, which loses no time by this
+    SLOW_NS_PER_BYTE = 5  # for a reader with a backlog, which loses no time by this
     FAST_NS_PER_BYTE = 1
     PIPE_NS_PER_RESULT = 30_000
     PAUSE_US = 500
@@ -55,7 +56,7 @@ cdef class Claim:
         with cython.critical_section(self.pacer):
             self.pacer.released += self.size
             if self.pacer.added - self.position >= ALLOWANCE_BYTES // 2:
-                self.pacer.has_late_reader = True
+                self.pacer.read_late_at = self.pacer.added
 
 
 @cython.final
@@ -67,11 +68,12 @@ cdef class Pacer:
     cdef int64_t share            # of the memory budget, or 0 before it is measured
     cdef int64_t ceiling          # the size of the process that has used up this share
     cdef int64_t credit_ns, credited_ns  # earned by pauses, and the end of the last pause
-    cdef bint has_late_reader
+    cdef int64_t read_late_at     # `added` when a claim last ended long after its start, or 0
 
     cdef bint is_due(self, Job job, int64_t size, bint is_needed) noexcept:
         # Charges a result that is due. With `is_needed`, a thread waits for a later job.
-        cdef bint is_slow = job.is_iterated and not is_needed
+        cdef bint is_read = self.read_late_at and self.added - self.read_late_at < READING_BYTES
+        cdef bint is_slow = (job.is_iterated or is_read) and not is_needed
         cdef int64_t cost = size * (SLOW_NS_PER_BYTE if is_slow else FAST_NS_PER_BYTE)
         if not self.exceeds_allowance(job):
             return True
@@ -83,7 +85,7 @@ cdef class Pacer:
     cdef bint exceeds_allowance(self, Job job) noexcept:
         cdef dsm_os_budget budget
         cdef bint has_backlog = self.added - self.released >= ALLOWANCE_BYTES
-        if job.is_iterated or (has_backlog and self.has_late_reader):
+        if job.is_iterated or (has_backlog and self.read_late_at):
             return has_backlog
         if not self.share and self.added >= UNMEASURED_BYTES:
             budget = dsm_os_budget_read()
