@@ -284,8 +284,8 @@ with dsm.Cluster(1, name="shop", stripes=16) as cluster:
     in_child(lambda: (drop(), cluster.array("first", (4,), "int64")))
     while os.stat(f"/proc/{cluster.nodes[0].pid}").st_uid != USER:
         time.sleep(0.01)
-    for release, variable in ("1", None), ("2", "2"), ("3", "3"):
-        in_child(lambda: expect(deploy(cluster, release), variable))
+    for release in "123":
+        in_child(lambda: expect(deploy(cluster, release), release))
     assert not [file for file in os.listdir("/dev/shm") if file.endswith("-next")]
 """)
 
