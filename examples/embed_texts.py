@@ -30,7 +30,7 @@ if __name__ == "__main__":
     query = model.encode("cannot log in")
     vectors = dsm.zeros((len(texts), len(query)), "f4")
     batches = [slice(start, start + BATCH) for start in range(0, len(texts), BATCH)]
-    with mp.Pool(initializer=load_model, threads_per_worker=1) as pool:
+    with mp.Pool(initializer=load_model) as pool:
         pool.starmap(embed, [(texts[batch], vectors[batch]) for batch in batches])
 
     print(f"{len(vectors)} texts; nearest to 'cannot log in': {texts[(vectors @ query).argmax()]}")

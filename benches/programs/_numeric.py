@@ -87,7 +87,7 @@ def run_tasks(peer: str, task: Callable[[int], float], seeds: range) -> list[flo
     else:
         import dsm_native.mp as mp
 
-        options = {} if peer == "ours" else {"threads_per_worker": 1}
+        options = {}
     with mp.get_context("forkserver" if peer == "forkserver" else "fork").Pool(**options) as pool:
         return pool.map(task, seeds)
 

@@ -6,7 +6,6 @@ our memory.
 """
 
 import itertools
-import os
 import pickle
 import statistics
 import subprocess
@@ -18,6 +17,7 @@ from pathlib import Path
 from benches.harness import peak_memory
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
+from benches.programs.numeric import remove_thread_variables
 
 TIME_LIMIT_S = 600
 WORKERS = 4
@@ -62,7 +62,7 @@ def run_program(
     commands = {
         peer: [sys.executable, script, name, peer, method, scale, str(WORKERS)] for peer in PEERS
     }
-    variables = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    variables = remove_thread_variables()
     variables["PROGRAM_DATA"], file_mb = str(folder), 0.0
     if name == "catalog":
         subprocess.run(commands["ours"], env=variables, stdout=subprocess.DEVNULL, check=True)

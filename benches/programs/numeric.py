@@ -1,7 +1,7 @@
 """Numeric programs without any thread variable: a loop, joblib, and both pools.
 
-A time runs from the interpreter's start to its exit. The same run gives the peak memory. A pool
-without a limit can take minutes, so it runs once and is stopped at a multiple of joblib's time.
+A time runs from the interpreter's start to its exit. The same run gives the peak memory. The
+standard pool can take minutes, so it runs once and is stopped at a multiple of joblib's time.
 """
 
 import contextlib
@@ -30,9 +30,8 @@ PEERS = {
     "loop": "Loop",
     "standard": "Standard pool",
     "standard_limited": "Standard pool, limited",
-    "ours": "`mp.Pool`",
-    "fork": "`mp.Pool`, limited",
-    "forkserver": '`mp.Pool`, limited, "forkserver"',
+    "fork": "`mp.Pool`",
+    "forkserver": '`mp.Pool`, "forkserver"',
 }
 LIMITED = ("joblib", "fork", "forkserver", "standard_limited")
 PROGRAMS = {  # the label, the package, and the aim under "fork"
@@ -44,10 +43,10 @@ PROGRAMS = {  # the label, the package, and the aim under "fork"
     "transformer": ("A transformer layer in PyTorch", "torch", 0.4),
 }
 TARGETS = tuple(
-    Target(f"numeric_{name}_{row}", f"{label}, `threads_per_worker=1`: {what} / joblib", *bounds)
+    Target(f"numeric_{name}_{row}", f"{label}: {what} / joblib", *bounds)
     for name, (label, _, aim) in PROGRAMS.items()
     for row, what, *bounds in (
-        ("fork", 'time with "fork"', 0.9, aim),
+        ("fork", 'time with "fork"', 0.75, aim),
         ("forkserver", 'time with "forkserver"', 1.1, None),
         ("memory", 'memory with "fork"', 1.0, None),
     )
@@ -60,10 +59,15 @@ class Run(NamedTuple):
     result: float
 
 
+def remove_thread_variables() -> dict[str, str]:
+    """Return the environment without them, so that each peer has its own default."""
+    return {key: value for key, value in os.environ.items() if "THREAD" not in key}
+
+
 def run_program(name: str, peer: str, scale: float, limit_s: float = math.inf) -> Run | None:
     """Return None if the program was stopped at the limit."""
     command = [sys.executable, Path(__file__).with_name("_numeric.py"), name, peer, str(scale)]
-    variables = {key: value for key, value in os.environ.items() if "THREAD" not in key}
+    variables = remove_thread_variables()
     peak, parents, start = 0, {}, time.perf_counter()
     with (
         tempfile.TemporaryFile() as output,  # a pipe would also wait for the fork server's exit
@@ -93,8 +97,7 @@ def measure_program(name: str, scale: float, rounds: int) -> dict[str, dict[str,
             runs[peer].append(run_program(name, peer, scale))
     limit_s = STOP_FACTOR * statistics.median(run.seconds for run in runs["joblib"])
     runs["loop"] = [run_program(name, "loop", scale)]
-    for peer in ("standard", "ours"):
-        runs[peer] = [run] if (run := run_program(name, peer, scale, limit_s)) else []
+    runs["standard"] = [run] if (run := run_program(name, "standard", scale, limit_s)) else []
     results = [run.result for peer in runs for run in runs[peer]]
     # The number of threads changes the rounding.
     assert math.isclose(min(results), max(results), rel_tol=1e-5), f"the results of {name} differ"

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from benches.harness import peak_memory
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
+from benches.programs.numeric import remove_thread_variables
 
 TIME_LIMIT_S = 600
 WORKERS = 2
@@ -84,7 +85,7 @@ def watch(process: subprocess.Popen, may_hang: bool) -> tuple[float, int | None]
 def run_program(name: str, peer: str, scale: float, kill_marker: str = "") -> Run:
     script = Path(__file__).with_name("_published.py")
     command = [sys.executable, script, name, peer, str(scale), str(WORKERS)]
-    variables = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    variables = remove_thread_variables()
     variables["KILL_MARKER"] = kill_marker
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile("w+") as errors:
         start = time.perf_counter()

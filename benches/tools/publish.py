@@ -95,7 +95,7 @@ def format_headlines(result: dict) -> str:
             "`mp.Pool` on tasks that do almost no work",
             f"{show('mp_grid_mean')} the standard pool's time; at worst: {show('mp_grid_worst')}",
         ),
-        ('Numeric programs with `threads_per_worker=1` and "fork"', format_numeric_range(result)),
+        ('Numeric programs with "fork"', format_numeric_range(result)),
         ("`get` / `put` of 64 bytes with two replicas, median", medians),
         ("Opening a 480 MB data frame with `view`", show("frame_view")),
         (

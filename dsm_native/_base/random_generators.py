@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 import sys
 from _blake2 import blake2b
-from collections.abc import Container
+from collections.abc import Callable, Container
 from importlib import import_module
 from posix import urandom
 from typing import Any
@@ -96,7 +96,7 @@ class Marks:
 
     def list_seeded(self) -> set[str]:
         """Return the libraries that the initializer has seeded or has imported."""
-        checks = {
+        checks: dict[str, Callable[[Any, Any], bool]] = {
             RANDOM: lambda random, state: random.getstate() == state,
             NUMPY: _has_only_drawn,
             TORCH: lambda torch, seed: torch.initial_seed() == seed,

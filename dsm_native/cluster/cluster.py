@@ -124,8 +124,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         recover_from: A checkpoint from which lost objects are refilled as soon as the loss is
             detected: a path, or "checkpoint" for `checkpoint_path`. See the method `recover_from`.
             By default, they stay lost.
-        threads_per_node: Threads of BLAS, OpenMP, NumExpr and Numba in each node. Defaults to their
-            environment variables, or else to CPUs divided by nodes.
+        threads_per_node: Threads of BLAS, OpenMP, NumExpr and Numba in each node. Without it or a
+            thread variable, all but Numba get the CPUs divided by the nodes.
 
     Attributes:
         default: The region named "default". Item access on the cluster uses it.

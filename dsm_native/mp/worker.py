@@ -39,7 +39,8 @@ class Program:
 
     def __getstate__(self) -> Any:
         state = vars(self) | {"_defaults": None}
-        owner = getattr(self.initializer, "__self__", None)  # as of `numpy.random.seed`
+        function = getattr(self.initializer, "function", self.initializer)
+        owner = getattr(function, "__self__", None)  # as of `numpy.random.seed`
         may_refer = "scipy.stats" in sys.modules or reduce_global_generator(owner)
         return _WithGeneratorsByName(state) if may_refer else state  # that costs a copy
 

@@ -16,7 +16,7 @@ import threading
 from typing import Any
 
 from dsm_native._base.threads import importing
-from dsm_native._lifetime.proc import Stat, list_mappings
+from dsm_native._lifetime.proc import Stat, list_mappings, list_numbers
 from dsm_native.nodes.thread_limits import NUMBA
 
 _OMP_PAUSE_SOFT = 1
@@ -100,8 +100,8 @@ def _has_unknown_threads(libraries: list[Any]) -> bool:
     """Return whether this process has threads that belong to neither Python nor OpenBLAS."""
     counters = filter(None, map(_find_openblas_counters, libraries))
     blas = sum(started.value - 1 for is_running, started, _ in counters if is_running.value)
-    before, total, after = sys._current_frames(), Stat("self").threads, sys._current_frames()
-    return bool(total > blas + len(before.keys() & after.keys()))
+    python = {thread.native_id for thread in threading.enumerate()}
+    return bool(len({*list_numbers("self/task")} - python) > blas)
 
 
 # ---- in the worker -------------------------------------------------------------------------------

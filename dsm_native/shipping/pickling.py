@@ -429,7 +429,8 @@ class _Pickler(_DefinitionPickler):
             if reducer is not None and not type(value).__module__.startswith("torch"):
                 return reducer(value)
         managers = upstream.find_imported("multiprocessing.managers")
-        if managers is None or not isinstance(value, managers.BaseProxy):
+        # The proxies of `mp.Manager` have that base class too, but no server.
+        if not (managers and isinstance(value, managers.BaseProxy) and "_token" in vars(value)):
             reduced = self._reduce_by_value(value)
             if type(reduced) is not tuple or len(reduced) != 6 or type(value) in symbols.KINDS:
                 return reduced

@@ -1,4 +1,4 @@
-"""`threads_per_worker` sets the threads of numeric libraries in the workers, and only there."""
+"""The workers share the CPUs, or get `threads_per_worker` threads. The parent keeps its own."""
 
 import os
 import subprocess
@@ -62,9 +62,11 @@ assert count_team() == 2
 
 @pytest.fixture
 def run_script(tmp_path):
-    def run(source, *arguments):
+    def run(source, *arguments, threads="2"):
         (script := tmp_path / "job.py").write_text(source)
-        variables = environment(**dict.fromkeys([*thread_limits.THREADS, thread_limits.NUMBA], "2"))
+        names = [*thread_limits.THREADS, thread_limits.NUMBA]
+        variables = {name: value for name, value in environment().items() if name not in names}
+        variables |= dict.fromkeys(names if threads else (), threads)
         subprocess.run([sys.executable, script, *arguments], env=variables, timeout=200, check=True)
 
     return run
@@ -85,11 +87,122 @@ assert count_in_worker(1, gomp.omp_set_num_threads, [3]) == 3
 """)
 
 
-def test_process_that_has_lost_its_openmp_threads_can_start_a_pool(run_script):
+def test_nested_pool_has_all_openmp_threads_unless_a_fork_has_lost_them(run_script):
     run_script(f"""{OPENMP}
+def check_lost():
+    assert count_in_worker(None) == count_in_worker(2) == 1
+
+assert count_in_worker(None) == 2
 with mp.ProcessPoolExecutor(1) as outer:
-    assert outer.submit(count_in_worker, 1).result() == 1
+    assert outer.submit(count_in_worker, 3).result() == 3
+count_team()
+(server := mp.Process(target=check_lost)).start()
+server.join()
+assert server.exitcode == 0
 """)
+
+
+def test_openmp_that_cannot_end_its_threads_gets_one_or_refuses_more(run_script, tmp_path):
+    run_script(f"""{OPENMP}
+import pathlib, pytest
+path = next(line.split()[-1] for line in open("/proc/self/maps") if "/libgomp" in line)
+old = pathlib.Path({str(tmp_path)!r}, "libgomp-old.so.1")
+old.write_bytes(pathlib.Path(path).read_bytes().replace(b"omp_pause_", b"omp_other_"))
+gomp = ctypes.CDLL(old)
+assert count_in_worker(2) == 2  # it has no threads yet
+assert (count_team(), count_in_worker(None), count_in_worker(1)) == (2, 1, 1)
+with pytest.raises(ValueError, match="threads_per_worker=1"):
+    count_in_worker(2)
+""")
+
+
+def test_fork_server_that_has_used_openmp_causes_no_hang(run_script, tmp_path, monkeypatch):
+    (tmp_path / "preloaded.py").write_text(OPENMP)
+    monkeypatch.chdir(tmp_path)
+    run_script("""
+import dsm_native.mp as mp, preloaded
+if __name__ == "__main__":
+    mp.set_forkserver_preload(["preloaded"])
+    with mp.get_context("forkserver").Pool(1) as pool:
+        assert pool.apply(preloaded.count_team) == 1
+""")
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_default_only_lowers_counts_and_yields_to_a_variable(run_script, method):
+    source = """
+import ctypes, os, sys, numpy, threadpoolctl, dsm_native.mp as mp
+from dsm_native.nodes import thread_limits
+thread_limits.processors = lambda: 8
+ctypes.CDLL("libgomp.so.1")
+threadpoolctl.threadpool_limits({"blas": 6, "openmp": 3})
+
+def count():
+    counts = {one["user_api"]: one["num_threads"] for one in threadpoolctl.threadpool_info()}
+    assert "NUMBA_NUM_THREADS" not in os.environ and numpy.eye(300).dot(numpy.eye(300)).sum() == 300
+    return counts["blas"], counts["openmp"], os.environ.get("POLARS_MAX_THREADS")
+
+def count_in(workers):
+    with mp.get_context(sys.argv[1]).Pool(workers) as pool:
+        return *pool.apply(count), pool.report().threads_per_worker
+
+if __name__ == "__main__":
+    assert count_in(2) == (4, 3, "4", 4)
+    assert count_in(1) == (*count(), None) == (6, 3, None, None)
+    os.environ["MKL_NUM_THREADS"] = "2"
+    assert count_in(2) == (6, 3, None, None)
+"""
+    run_script(source, method, threads=None)
+
+
+def test_forked_worker_starts_no_thread_of_openblas_to_lower_it(run_script):
+    source = """
+import os, numpy, threadpoolctl, dsm_native.mp as mp
+def multiply():
+    numpy.eye(500) @ numpy.eye(500)
+    return len(os.listdir("/proc/self/task"))
+
+threadpoolctl.threadpool_limits(8)
+for threads in 1, 2:
+    with mp.get_context("fork").Pool(1, threads_per_worker=threads) as pool:
+        assert pool.apply(multiply) == threads
+"""
+    run_script(source, threads=None)
+
+
+def test_pool_without_numeric_libraries_imports_nothing_to_limit_them(run_script):
+    source = """
+import sys, dsm_native.mp as mp
+with mp.get_context("fork").Pool(2) as pool:
+    assert "threads per worker: " in str(pool.report()) and pool.report().threads_per_worker
+assert not {"ctypes", "logging", "threadpoolctl"} & {*sys.modules}
+"""
+    run_script(source, threads=None)
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="one CPU cannot show a binding")
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_workers_and_nodes_have_all_cpus_although_openmp_binds_the_parent(run_script, method):
+    source = """
+import ctypes, os, sys, dsm_native as dsm, dsm_native.mp as mp
+allowed = os.sched_getaffinity(0)
+if __name__ == "__main__":
+    os.environ["OMP_PROC_BIND"] = "spread"
+ctypes.CDLL("libgomp.so.1")
+
+def read_cpus():
+    gomp = ctypes.CDLL("libgomp.so.1")
+    gomp.GOMP_parallel(ctypes.CFUNCTYPE(None, ctypes.c_void_p)(id), None, 1, 0)
+    return os.sched_getaffinity(0)
+
+if __name__ == "__main__":
+    assert os.sched_getaffinity(0) != allowed
+    with mp.get_context(sys.argv[1]).Pool(1, maxtasksperchild=1) as pool:
+        assert pool.apply(read_cpus) == pool.apply(read_cpus) == allowed
+    with dsm.Cluster(nodes=1, stripes=64) as cluster:
+        assert cluster.submit(read_cpus).result() == allowed
+"""
+    run_script(source, method)
 
 
 @pytest.mark.parametrize(
