@@ -176,7 +176,8 @@ def output_of(name: str, folder: Path) -> str:
         check=False,
     )
     assert ran.returncode == 0, ran.stderr
-    expected = {"one_copy": "SIGKILL", "convert_files": "5000/5000"}.get(name)
+    retried = dict.fromkeys(["one_copy", "first_screen", "bank", "heat"], "SIGKILL")
+    expected = {**retried, "convert_files": "5000/5000"}.get(name)
     assert expected in ran.stderr if expected else ran.stderr == "", ran.stderr
     return ran.stdout
 
