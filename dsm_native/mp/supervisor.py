@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.stacks import ANSWER_SECONDS
 from dsm_native._base.standard_streams import resetting_forked_buffers
 from dsm_native._base.threads import green, importing
 from dsm_native._native import steady_time as time
@@ -26,7 +27,7 @@ from dsm_native.mp.deaths import Death, DeathLog
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.packing import Packer
 from dsm_native.mp.sleep_clock import SleepClock
-from dsm_native.mp.stacks import ANSWER_SECONDS, collect_stacks
+from dsm_native.mp.stacks import collect_stacks
 from dsm_native.mp.worker import Program
 
 if TYPE_CHECKING:
