@@ -24,6 +24,7 @@ from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
+from dsm_native.nodes.worker_defaults import deliver_records, describe_logging
 from dsm_native.scale.encoding import (
     CALLS_MAX,
     Calls,
@@ -114,6 +115,7 @@ class HostsExecutor(futures.Executor):
         self._broadcasts, self._last_function = Broadcasts(), LastFunction()
         # The futures of chunks and of single calls, with the objects that they keep alive.
         self._running: dict[futures.Future[Any], object] = {}
+        self._logging = threading.Lock()
         self._lock = threading.Condition()
         self._is_shut_down = False
         # Results are unpickled in this thread, so that the engine's thread stays free.
@@ -179,7 +181,7 @@ class HostsExecutor(futures.Executor):
         chunk.parcels, chunk.handles, chunk.form = list(needs.parcels), needs.handles, calls.form
         chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
         chunk.executor = self._id
-        chunk.first = calls.first
+        chunk.first, chunk.logs = calls.first, describe_logging()
         sources = [parcel.source for parcel in needs.parcels.values()]
         submit = self._engine.submit if calls.form is None else self._engine.submit_batch
         future = submit(host, self._retries, run, chunk, *sources)
@@ -191,10 +193,18 @@ class HostsExecutor(futures.Executor):
     def _on_chunk_done(self, chunk: futures.Future[Reply]) -> None:
         try:  # the program may never read the results
             if not chunk.cancelled() and chunk.exception() is None:
-                for notice in chunk.result().notices:
+                for notice in self._deliver_records(chunk.result()).notices:
                     warn("%s", notice)
         finally:
             self._on_done(chunk)
+
+    def _deliver_records(self, reply: Reply) -> Reply:
+        """Log the records of a reply once, before any thread gets its results."""
+        if reply.records:
+            with self._logging:
+                deliver_records(reply.records)
+                reply.records = []
+        return reply
 
     def _on_done(self, future: futures.Future[Any]) -> None:
         with self._lock:
@@ -207,7 +217,7 @@ class HostsExecutor(futures.Executor):
 
     def _await_reply(self, chunk: futures.Future[Reply], deadline: float | None) -> Reply:
         try:
-            return chunk.result(time_left(deadline))
+            return self._deliver_records(chunk.result(time_left(deadline)))
         except Exception as error:
             if self._engine.is_loss(error):
                 raise WorkerLostError(

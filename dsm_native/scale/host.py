@@ -27,7 +27,7 @@ from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import DSMError, UsageError
-from dsm_native.nodes.worker_defaults import enter_host
+from dsm_native.nodes.worker_defaults import collect_records, enter_host
 from dsm_native.scale.batches import run_entries
 from dsm_native.scale.boards import Board
 from dsm_native.scale.code_changes import follow_code_changes
@@ -198,14 +198,18 @@ def run(chunk: Chunk, *sources: Source) -> Reply:
     with _opening.get():
         follow_code_changes(chunk.executor)
         meter = get_meter(chunk.executor) if chunk.form else None
+    take_records = collect_records(chunk.executor, chunk.logs)
     runner, board = _get_runner(chunk.settings, chunk.initializer), chunk.open_board()
     refuse_foreign(chunk.handles)
     hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)
     copies = list(map(hold, chunk.parcels, sources))
     try:
         if meter is None:
-            return _run_calls(runner, chunk)
-        return _run_batch(runner, chunk, board, meter)
+            reply = _run_calls(runner, chunk)
+        else:
+            reply = _run_batch(runner, chunk, board, meter)
+        reply.records = take_records()
+        return reply
     finally:
         copies.clear()
         for parcel in chunk.parcels:

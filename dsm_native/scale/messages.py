@@ -89,6 +89,7 @@ class Chunk:
     parcels: list[str]
     handles: set[LocalHandle]
     open_board: OpenBoard
+    logs: Any  # the settings of the submitter's logging
 
 
 class Reply:
@@ -97,6 +98,7 @@ class Reply:
     def __init__(self, outcomes: list[Any]) -> None:
         self.outcomes = outcomes
         self.notices: list[str] = []  # of retries, for the submitter's log
+        self.records: list[bytes] = []  # that the nodes have logged
 
     def __sizeof__(self) -> int:  # Dask spills results by their size
         if NUMBERS.issuperset(map(type, self.outcomes)):

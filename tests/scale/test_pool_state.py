@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import gc
+import logging
 import mmap
 import os
 import signal
@@ -348,3 +349,11 @@ def test_pool_counts_the_nodes_of_a_host_once(pool, hosts):
     assert pool.apply(abs, [-1]) == pool._processes == 1
     with HostsPool(hosts.client, cluster=hosts.names[0]) as other:
         assert other._processes == 1
+
+
+def test_log_records_of_hosts_reach_the_program_once_before_the_results(create_pool, caplog):
+    caplog.set_level("INFO", "job")
+    pool = create_pool()
+    pool.map(lambda number: logging.getLogger("job").info("item %d", number), range(40))
+    messages = [record.getMessage() for record in caplog.records if record.name == "job"]
+    assert sorted(messages) == sorted(f"item {number}" for number in range(40))
