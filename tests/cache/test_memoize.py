@@ -496,6 +496,10 @@ def test_equal_tensors_share_a_result(nodeless):
     torch = pytest.importorskip("torch")
     numbers = torch.arange(4.0)
     tensors = numbers, numbers.clone(), numbers[:2], numbers[2:], numbers + 1, numbers.bfloat16()
-    total = dsm.memoize("totals", cluster=nodeless)(lambda tensor: int(tensor.sum()))
+
+    @dsm.memoize("totals", cluster=nodeless)
+    def total(tensor):
+        return int(tensor.sum())
+
     assert [*map(total, tensors)] == [6, 6, 1, 5, 10, 6]
     assert total.cache_info().currsize == 5
