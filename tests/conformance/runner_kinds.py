@@ -18,6 +18,7 @@ from runner_calls import run_nested
 
 import dsm_native as dsm
 from dsm_native import attached, mp
+from dsm_native.cli.service import stop as stop_cluster
 
 
 class Runner(NamedTuple):
@@ -31,6 +32,9 @@ class Runner(NamedTuple):
 def open_executor(name, workers, *, is_owned=False, **settings):
     with dsm.Cluster(workers, name=name) if is_owned else dsm.open(name, nodes=workers) as cluster:
         yield cluster.executor(**settings).submit
+    if settings.get("detach"):
+        with contextlib.suppress(dsm.ClusterNotFoundError):
+            stop_cluster(name)  # unread results hold it
 
 
 class Servant:
