@@ -106,6 +106,15 @@ def adopt(name: str, control: int) -> None:
             attach_reader(name).close()
 
 
+def _flush_workers(handle: Handle) -> None:
+    """Have the nodes and actors that have outlived the clients save their write-back caches."""
+    with contextlib.suppress(CorruptError):
+        if has_write_back_cache(handle) and schedule.has_other_processes(handle):
+            from dsm_native.cache.draining import await_saves
+
+            await_saves(handle)
+
+
 def _end(handle: Handle) -> None:
     release_workers(handle)
     schedule.end_cluster(handle, has_writers=True)
@@ -117,10 +126,12 @@ def end_if_expired(name: str, event: str) -> None:
         return
     wait_s = 0 if event == rules.SWEEP else TURN_S
     with contextlib.suppress(DSMError, OSError), _visiting_expired(name, wait_s) as handle:
-        if handle is None or describe_hold(handle):
+        if handle is None or (event == rules.REOPEN and schedule.is_restored(handle)):
+            return  # that memory has the data that a restore would load, or newer data
+        if event != rules.SWEEP:
+            _flush_workers(handle)
+        if describe_hold(handle):
             return
-        if event == rules.REOPEN and schedule.is_restored(handle):
-            return  # the memory has the data that a restore would load, or newer data
         action = rules.decide(event, stale_segments.read_state(name))
         if action == rules.SAVE:
             schedule.save_if_scheduled(handle)
@@ -136,8 +147,10 @@ def end_as_guard(name: str, inode: int) -> None:
         inode: The inode of the deserted cluster's control segment.
     """
     with contextlib.closing(attach_reader(name)) as handle:
-        if os.fstat(handle.descriptor).st_ino == inode and not describe_hold(handle):
-            _end(handle)
+        if os.fstat(handle.descriptor).st_ino == inode:
+            _flush_workers(handle)
+            if not describe_hold(handle):
+                _end(handle)
 
 
 def sweep() -> None:

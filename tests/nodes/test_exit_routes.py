@@ -13,6 +13,7 @@ from processes import TIMEOUT_S, await_exit, environment, run
 
 import dsm_native as dsm
 from dsm_native._lifetime import limits
+from dsm_native.cli.service import stop
 
 LIBRARY = """
 import gzip, pathlib
@@ -107,7 +108,7 @@ ROUTES = {
     "owner closes": Route(OWN_SAVED + NODE + "cluster.close()"),
     "last client exits": Route(SAVED + NODE),
     "dsm stop": Route(SAVED + NODE + "stop(name)"),
-    "owner is killed": Route(OWN + NODE + KILL, "cluster cache output"),
+    "owner is killed": Route(OWN + NODE + KILL, "cluster output"),
     "client is killed": Route(OPEN + NODE + KILL, "output"),
     "SIGTERM": Route(OPEN + NODE + "os.kill(worker(), 15); await_exit(worker())", ALL),
     "removal": Route(OWN + NODE + "cluster.add_node(); cluster.remove_node(0)"),
@@ -117,7 +118,7 @@ ROUTES = {
     "stop_actor": Route(OPEN + ACTOR + "cluster.stop_actor(actor)"),
     "actor's owner closes": Route(OWN_SAVED + ACTOR + "cluster.close()"),
     "actor's last client exits": Route(SAVED + ACTOR),
-    "actor's owner is killed": Route(OWN + ACTOR + KILL, "cluster cache output"),
+    "actor's owner is killed": Route(OWN + ACTOR + KILL, "cluster output"),
 }
 
 
@@ -138,7 +139,10 @@ def test_effects_of_an_exit(name, tmp_path, route):
         words = [sys.executable, "job.py", name]
         options = {"cwd": tmp_path, "stdout": output, "stderr": log, "timeout": 3 * TIMEOUT_S}
         status = subprocess.run(words, env=environment(), check=False, **options).returncode
-    assert status == (-9 if KILL in source else 0), (tmp_path / "log").read_text()
+    is_unsaved = route == "SIGTERM"  # no other process can save that worker's cache
+    assert status == (-9 if KILL in source else is_unsaved), (tmp_path / "log").read_text()
+    if is_unsaved:
+        stop(name, checkpoint=False)
     if route == "client is killed":
         with mock.patch.multiple(limits, BUSY_S=TIMEOUT_S, EXIT_S=TIMEOUT_S):
             dsm.open(name).close()
@@ -147,8 +151,7 @@ def test_effects_of_an_exit(name, tmp_path, route):
     if route == "SIGTERM":  # it takes no step
         assert list_effects(tmp_path) <= {"cache"}
     else:
-        lines = (tmp_path / "log").read_text().splitlines()
-        assert [line for line in lines if "open the cache in the owner first" not in line] == []
+        assert not (tmp_path / "log").read_text()
     if "'data" in source:
         with dsm.open(name, data_dir=tmp_path / "data") as restored:
             assert restored.region("shared")["last"] == "row"
