@@ -232,7 +232,7 @@ def _run_calls(runner: _Runner, chunk: Chunk) -> Reply:
     results = _start_calls(runner, chunk, calls)
     while not submitter.scheduler.wait_until(lambda: not results.missing, POLL_S):
         if attempt.is_leaving() and not chunk.whole_length:
-            results.stop(UNSTARTED)
+            submitter.scheduler.cancel(results, UNSTARTED)
     outcomes = each_of(submitter, results)
     if not ATOMS.issuperset(map(type, outcomes)):  # a killed node's call has an exception
         outcomes = [

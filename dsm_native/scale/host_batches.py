@@ -139,6 +139,8 @@ class _Batch:
         submit_all(submitter, Supply(self._function, results, items, submitter.payloads))
         self._wait_until(is_over)
         results.stop(UNSTARTED)
+        if self.attempt.is_leaving():  # also those that wait behind the calls of other batches
+            submitter.scheduler.cancel(results, UNSTARTED)
         self._wait_until(lambda: not results.missing)
         outcomes, self.entry_ns = each_of(submitter, results), results.each_ns
         if results.failure is not None:
