@@ -16,7 +16,6 @@ import io
 import pickle
 import sys
 from functools import partial
-from multiprocessing import parent_process
 from typing import Any
 
 from dsm_native._native import upstream
@@ -27,15 +26,14 @@ from dsm_native.exceptions import UsageError
 
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
 
-_registered_for: object = None  # changes when there may be a new class
+_states: dict[bool, object] = {}  # at the latest registration; a new class changes the state
 
 
 def register_reducers(has_writable_arrays: bool) -> None:
     """Register the reducers for the imported classes. A program's own reducer stays."""
-    global _registered_for
     numpy = upstream.find_imported("numpy") if has_writable_arrays else None
     state = len(sys.modules), numpy and len(numpy.ndarray.__subclasses__())
-    if state == _registered_for:
+    if state == _states.get(has_writable_arrays):
         return
     import multiprocessing.reduction  # noqa: F401 - it has the table
 
@@ -45,7 +43,7 @@ def register_reducers(has_writable_arrays: bool) -> None:
         table.setdefault(kind, reduce_array)
         kinds += type.__subclasses__(kind)
     _guard_tensors(table, None)
-    _registered_for = state
+    _states[has_writable_arrays] = state
 
 
 def adapt_reducers(table: dict[type, Any], reduce: Any, is_result: bool, is_call: bool) -> None:
@@ -125,6 +123,8 @@ class _Guard(partial[Any]):
 
 def _may_copy(extent: Extent, is_result: bool | None) -> bool:
     """Return False if the receiver may write for the sender. A standard worker sends results."""
+    from multiprocessing import parent_process
+
     return extent.is_frozen or (parent_process() is not None if is_result is None else is_result)
 
 
