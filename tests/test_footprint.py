@@ -79,7 +79,7 @@ def test_shared_and_frozen_values_change_nothing_in_pytorch(name, tmp_path):
     entries = "dsm.freeze", "dsm.share", "dsm.open_frozen"
     with probing(name, tmp_path, "torch", *entries) as list_changes:
         list_changes("kept = dsm.freeze(torch.from_numpy(dsm.zeros(20_000)))")
-        expect_changes(list_changes, listed := read_table()["dsm.freeze"])
+        expect_changes(list_changes, listed := read_table()["dsm.share"])
         list_changes("torch.UntypedStorage._share_fd_cpu_ = lambda self: None")  # a planted patch
         expect_changes(list_changes, listed, ["torch.storage.UntypedStorage._share_fd_cpu_"])
 

@@ -62,6 +62,7 @@ def place(source: bytes | bytearray | mmap.mmap | memoryview, size: int) -> Imag
         target[start:end] = data[start:end]
         if isinstance(source, mmap.mmap):
             source.madvise(mmap.MADV_DONTNEED, start, end - start)
+    extent.touch(offset, size)
     shared_views.extend_process_start()
     return _open_in_file(extent, offset, size)
 
@@ -82,7 +83,7 @@ def move_to_file(image: Image) -> Image:
         return image
     if image.shared_copy is None:
         image.verify()
-        image.shared_copy = place(_drop_writes(image.memory), len(image.memory))
+        image.shared_copy = place(map_stored(image.memory), len(image.memory))
     return image.shared_copy
 
 
@@ -107,7 +108,9 @@ def _try_mapping(image: Image, part: memoryview) -> memoryview | None:
             if not extent.file.has_readahead:
                 mapping.disable_readahead()
             return memoryview(mapping)[skipped:]
-    part = image.memory[address - find_address(image) :][:size].toreadonly()
+    if not 0 <= (offset := address - find_address(image)) < len(image.memory):
+        offset = address - find_address(image.memory)  # it was read before `map_stored`
+    part = image.memory[offset:][:size].toreadonly()
     if type(part.obj) is Image:
         return _try_mapping(part.obj, part)
     if type(part.obj) is PinnedBuffer:
@@ -127,8 +130,8 @@ def _locate_in_file(part: memoryview) -> tuple[Extent, int] | None:
     return extent, extent.index * extent.length + address - extent.address
 
 
-def _drop_writes(part: memoryview) -> memoryview:
-    """Return the range, with the stored bytes if it belongs to a view of a stored value."""
+def map_stored(part: memoryview) -> memoryview:
+    """Return a range of a pinned value in a new private mapping, and any other range as it is."""
     if type(part.obj) is not PinnedBuffer:
         return part
     own: memoryview = private(memoryview(part.obj), 0)
@@ -138,7 +141,7 @@ def _drop_writes(part: memoryview) -> memoryview:
 def read_original(part: memoryview) -> bytes:
     """Return the bytes of a range of `Image.memory`, without the private writes of this process."""
     if (place := _locate_in_file(part)) is None:
-        return _drop_writes(part).tobytes()
+        return map_stored(part).tobytes()
     return os.pread(place[0].file.descriptor.number, len(part), place[1])
 
 

@@ -147,7 +147,9 @@ def move_arrays(splitter: Splitter, draft: BuildFile | None) -> None:
     import numpy
 
     prepare_sending(is_frozen=True)
-    extent, shared, offset = allocate_frozen(sum(size + -size % ALIGNMENT for size in sizes) or 1)
+    total = sum(size + -size % ALIGNMENT for size in sizes) or 1
+    extent, shared, offset = allocate_frozen(total)
+    extent.touch(offset, total)
     base = view_read_only(extent)
     for index in splitter.arrays:
         source = parts[index]

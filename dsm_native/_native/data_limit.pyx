@@ -48,15 +48,10 @@ def count_exempt_bytes():
     return exempt_bytes
 
 
-cpdef uint64_t read_user_limit() noexcept:
-    """Return the bytes of `ulimit -d`, or a huge number while a task's ceiling replaces it."""
-    cdef rlimit limit
-    getrlimit(RLIMIT_DATA, &limit)
-    return RLIM_INFINITY if limit.rlim_cur % PAGE_BYTES == MARK else limit.rlim_cur
-
-
 def has_user_limit():
     """Return whether `ulimit -d` or `ulimit -v` charges this process for an unused mapping."""
-    cdef rlimit limit
-    getrlimit(RLIMIT_AS, &limit)
-    return limit.rlim_cur != RLIM_INFINITY or read_user_limit() != RLIM_INFINITY
+    cdef rlimit data, addresses
+    getrlimit(RLIMIT_DATA, &data)
+    getrlimit(RLIMIT_AS, &addresses)
+    return addresses.rlim_cur != RLIM_INFINITY or (
+        data.rlim_cur != RLIM_INFINITY and data.rlim_cur % PAGE_BYTES != MARK)

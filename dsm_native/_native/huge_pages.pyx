@@ -18,6 +18,9 @@ cdef extern from "os/os.h" nogil:
     void dsm_os_prefault(uint8_t *start, uint64_t length) noexcept
 
 
+cdef enum:
+    PAGE_BYTES_MIN = 4096
+
 HUGE_PAGE_BYTES = dsm_os_huge_page_bytes()
 
 
@@ -58,6 +61,16 @@ cdef class SharedMapping:
     def disable_readahead(self):
         """Have a page fault read only its own page from the disk."""
         madvise(self.start, self.length, MADV_RANDOM)
+
+    def touch(self, uint64_t offset, uint64_t length):
+        """Read each page of a range, so that later reads cause no page fault."""
+        cdef uint64_t end = min(offset + length, self.length)
+        cdef volatile uint8_t *start = self.start
+        cdef uint8_t total = 0
+        with nogil:
+            while offset < end:
+                total |= start[offset]
+                offset += PAGE_BYTES_MIN
 
     def prefault(self, uint64_t offset, uint64_t length):
         """Back a range with huge pages where possible, and take its page faults in advance.

@@ -41,7 +41,7 @@ from dsm_native._native.arrays.files import (
     has_written_pages,
     read_available_bytes,
 )
-from dsm_native._native.data_limit import read_user_limit
+from dsm_native._native.data_limit import CEILING_MARK
 from dsm_native._native.huge_pages import SharedMapping
 from dsm_native.exceptions import SystemCallError
 
@@ -115,7 +115,7 @@ class MemoryFile:
         """Return a mapping that `find_extent` does not know."""
         length = self.extent_bytes
         # Linux would grant a private mapping, and then refuse every allocation.
-        if not is_shared and length > read_user_limit():
+        if not is_shared and _exceeds_user_limit(length):
             raise OSError(errno.ENOMEM, "the frozen data exceeds RLIMIT_DATA; raise `ulimit -d`")
         arguments = source.number, length, index * length, is_shared
         extent: Extent = call_system("mmap", Extent, *arguments)
@@ -164,6 +164,13 @@ def identify_disk_file(file: int | str) -> str:
     """Return the start of the `path` of a `DiskFile`, given a descriptor or a link to one."""
     status = os.stat(file)
     return f"{DISK_PREFIX}{status.st_dev}:{status.st_ino}:"
+
+
+def _exceeds_user_limit(length: int) -> bool:
+    import resource
+
+    limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
+    return 0 <= limit < length and limit % _PAGE_BYTES != CEILING_MARK
 
 
 def _list_extent(extent: Extent) -> None:
@@ -249,6 +256,7 @@ def allocate_frozen(size: int, backed_bytes: int | None = None) -> tuple[Extent,
     """Return a frozen extent, a mapping through which the caller fills it, and an offset in both.
 
     With `backed_bytes`, the caller must pass that mapping and the later bytes to `back_range`.
+    The caller should `touch` its range of the extent, so that its first read is fast.
     """
     return _allocate(size, backed_bytes or size, is_frozen=True)
 

@@ -57,7 +57,8 @@ def test_a_view_keeps_only_its_own_segment(name):
         assert (view_on_removed_node(2) == 2).all()
         before = psutil.Process().memory_info().vms
         newest = view_on_removed_node(3)
-        eventually(lambda: count_deleted(os.getpid(), name) == (2, 2), "two segments are left")
+        # Each view has its own mapping, beside that of its segment.
+        eventually(lambda: count_deleted(os.getpid(), name) == (2, 4), "two segments are left")
         assert psutil.Process().memory_info().vms - before < SEGMENT_BYTES
         assert (oldest == 1).all()
         assert (newest == 3).all()

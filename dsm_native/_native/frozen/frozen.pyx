@@ -70,6 +70,7 @@ from dsm_native._native.hooks import resolve
 from dsm_native._native.values.pickles import has_any, is_copying
 from dsm_native._native.values.record_codec import load_with_buffers
 from dsm_native._native.values.script_names import frozen_names
+from dsm_native._native.values.view import PinnedBuffer
 from dsm_native.exceptions import (
     CorruptError, KeyTypeError, NestingTooDeepError, NewerFormatError, UsageError, ValueTypeError,
 )

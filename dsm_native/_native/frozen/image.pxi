@@ -77,6 +77,7 @@ cdef class Image:
     cdef public object reference  # pickles as this image, given `by_path` (path_references.py)
     cdef set fetched  # the offsets of requested arrays, or None with readahead (fetching.pxi)
     cdef ShapeCache shapes
+    cdef object private_memory  # to which `base` points instead of `memory` (private.pxi)
     cdef bint is_changed  # whether a check has found a private write
 
     def __cinit__(self):
@@ -234,6 +235,8 @@ cdef int open_object(Image image, uint64_t word, StoredObject *stored, bint is_c
     # As in `Region.view`, the elements of a large array are verified only when they are copied.
     cdef uint64_t offset = word >> TAG_BITS, verified
     cdef const uint8_t *head
+    if separates_equal_arrays and image.private_memory is None:
+        leave_common_mapping(image)
     stored.node = offset
     stored.codec = <uint8_t>read_varint(image, &offset)
     stored.length = read_varint(image, &offset)

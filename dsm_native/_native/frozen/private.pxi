@@ -10,6 +10,16 @@ def separate_equal_arrays():
     separates_equal_arrays = True
 
 
+cdef int leave_common_mapping(Image image) except -1:
+    # Other views of a stored image have the same mapping. It stays valid for earlier results.
+    if type(image.memory.obj) is PinnedBuffer:
+        memory = resolve("frozen_images").map_stored(image.memory)
+        with cython.critical_section(image):
+            if image.private_memory is None:
+                image.private_memory, image.base = memory, get_address(memory)
+    return 0
+
+
 @cython.final
 @cython.internal
 cdef class RepeatBuffer:

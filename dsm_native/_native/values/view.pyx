@@ -31,10 +31,12 @@ from dsm_native._native.data_limit import Exemption, has_user_limit
 cdef extern from *:
     """
     #define dsm__read_epoch(read) ((read)->epoch)
+    #define dsm__current_epoch(cluster) dsm_space_epoch(&(cluster)->space)
     #define dsm__read_key_hash(read) ((read)->key_hash)
     #define dsm__rewrite_byte(place) (*(volatile uint8_t *)(place) = *(volatile uint8_t *)(place))
     """
     uint64_t read_epoch "dsm__read_epoch"(const dsm_read *read) noexcept
+    uint64_t current_epoch "dsm__current_epoch"(const dsm_cluster *cluster) noexcept
     uint64_t read_key_hash "dsm__read_key_hash"(const dsm_read *read) noexcept
     void rewrite_byte "dsm__rewrite_byte"(uint8_t *place) noexcept
 
@@ -54,6 +56,7 @@ cdef enum:
 cdef uint64_t PAGE_BYTES = sysconf(_SC_PAGESIZE)
 cdef dict mappings = {}  # the length of each, by its address
 cdef dict recent = {}  # the memory of the latest view, by the hash of its key
+cdef dict epochs = {}  # of the node table for the entries of `recent`, by cluster
 cdef object used = WeakValueDictionary()  # as `recent`, but with every mapping that a view retains
 cdef uint64_t recent_cost = 0, unchecked_bytes = 0, least_private_bytes = 0
 cdef uint64_t detachments = 0
@@ -85,6 +88,8 @@ cdef class PinnedBuffer:
 
     def __dealloc__(self):
         if self.cluster != NULL:
+            if self.own is not None and current_epoch(self.cluster) != self.own.origin.epoch:
+                release_recent_views()
             if dsm_cluster_owns_pins(self.cluster):
                 dsm_read_unpin(&self.cluster.space, &self.read)
             dsm_cluster_unref(self.cluster)
@@ -158,8 +163,10 @@ cdef PrivateBuffer open_view_memory(object key, const Origin *origin):
     cdef PrivateBuffer own
     cdef bint is_large = origin.length > COPIED_BYTES_MAX
     recent.pop(key, None)
-    if recent_cost > RECENT_COST_MAX or (is_large and is_memory_scarce(origin.length)):
+    if (recent_cost > RECENT_COST_MAX or (is_large and is_memory_scarce(origin.length))
+            or epochs.get(<size_t>origin.cluster, origin.epoch) != origin.epoch):
         release_recent_views()
+    epochs[<size_t>origin.cluster] = origin.epoch
     own = used.get(key) if is_large else None
     if (own is None or own.detachments != detachments
             or memcmp(&own.origin, origin, sizeof(Origin))):
@@ -196,10 +203,12 @@ cdef bint is_memory_scarce(uint64_t mapped_bytes) except -1:
 
 
 cdef void release_recent_views() noexcept:
-    # Frees the memory that no view uses. A mapping would keep the segment of a closed cluster.
+    # Frees the memory that no view uses. A mapping would keep the segment of a closed cluster
+    # or of a removed node.
     global recent_cost
     recent_cost = 0
     recent.clear()
+    epochs.clear()
 
 
 cdef void detach_views() noexcept:
