@@ -254,10 +254,6 @@ class Late(Row):
     def __getstate__(self):
         return {"number": -self.number, "extra": None}
 
-class Missing:
-    def __reduce__(self):
-        return "MISSING"
-
 def triple(number):
     return 3 * number
 
@@ -267,11 +263,10 @@ def describe(row):
         extra = extra[0] is row, extra[1] is extra[2]
     elif callable(extra):
         extra = extra(2)
-    return type(row)(row.number, "missing" if isinstance(extra, Missing) else extra)
+    return type(row)(row.number, extra)
 
-MISSING = Missing()
 rows = [Row(number) for number in range(400)]
-rows[50].extra, rows[100].extra, rows[150].extra = triple, Row, MISSING
+rows[50].extra, rows[100].extra, rows[150].extra = triple, Row, Ellipsis
 rows[200].extra = [rows[200], *[Row(0)] * 2]
 rows[250].extra = datetime.datetime(2030, 1, 2, tzinfo=datetime.UTC)
 rows[300].extra, rows[301].extra = "x" * 5000, ("same" * 10,) * 200
