@@ -20,6 +20,19 @@ def name_definition(value: Any) -> str:
     return f"{module}.{value.__qualname__}"
 
 
+def _is_dense_tensor(value: Any) -> bool:
+    torch = sys.modules["torch"]
+    is_tensor = type(value) in (torch.Tensor, torch.nn.Parameter)
+    return is_tensor and value.layout == torch.strided and not (value.is_quantized or value.is_meta)
+
+
+def _describe_tensor(tensor: Any) -> tuple[Any, ...]:
+    flat = tensor.detach().cpu().resolve_conj().resolve_neg().flatten()
+    data = flat.new_empty(len(flat)).copy_(flat).view(sys.modules["torch"].uint8).numpy()
+    traits = tensor.dtype, tensor.device, tensor.shape, tensor.requires_grad
+    return type(tensor).__name__, str(traits), vars(tensor), data
+
+
 class ByValue(pickle.Pickler):
     """Gives equal arguments equal pickles, regardless of hash seed and object identity."""
 
@@ -33,9 +46,8 @@ class ByValue(pickle.Pickler):
             return kind.__name__, *sorted(digests)
         if kind.__module__ == _FROZEN_MODULE and hasattr(value, "copy"):
             return (value.copy(),)  # the pickle of a frozen container has a random seed
-        if kind.__module__ == "torch.storage" and hasattr(value, "untyped"):
-            data = sys.modules["torch"].empty(0, dtype=sys.modules["torch"].uint8)
-            return value.dtype, data.set_(value.untyped().cpu()).numpy()  # not its address
+        if kind.__module__ in ("torch", "torch.nn.parameter") and _is_dense_tensor(value):
+            return _describe_tensor(value)  # its pickle holds its address
         if kind is FunctionType or kind is CACHED or isinstance(value, type):
             self.definitions[value] = None
             return self.identify(value)

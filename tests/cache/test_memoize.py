@@ -502,4 +502,5 @@ def test_equal_tensors_share_a_result(nodeless):
         return int(tensor.sum())
 
     assert [*map(total, tensors)] == [6, 6, 1, 5, 10, 6]
-    assert total.cache_info().currsize == 5
+    assert [*map(total, (numbers[::2], numbers[3], numbers[:0]))] == [2, 3, 0]
+    assert total.cache_info().currsize == 8
