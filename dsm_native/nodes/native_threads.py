@@ -13,6 +13,7 @@ import contextlib
 import os
 import sys
 import threading
+from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
 from dsm_native._base.threads import importing
@@ -36,7 +37,8 @@ def find_libraries(needs_all: bool = True) -> list[Any]:
     Without `needs_all`, the result is empty unless GNU OpenMP is among them.
     """
     try:
-        paths = " ".join(one.path for one in list_mappings(" r-xp "))
+        with open("/proc/self/maps", "rb", buffering=0) as file:  # parsing it would take longer
+            paths = os.fsdecode(file.read())
         if not any(part in paths for part in (_FILE_PARTS if needs_all else ("libgomp",))):
             return []
         with importing:

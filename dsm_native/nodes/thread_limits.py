@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from _io import open  # noqa: A004 - tests replace the built-in name
+from typing import Any
 
 from dsm_native._base.cgroups import processors
 
@@ -66,7 +67,7 @@ def note_engine_variables() -> None:
     the nanny. The environment with which that process was started therefore lacks them.
     """
     dask, ray = (sys.modules.get(name) for name in ("distributed", "ray"))
-    if ray is not None and ray.is_initialized() and ray.get_runtime_context().get_task_id():
+    if ray is not None and ray.is_initialized() and _is_ray_worker(ray):
         engine_variables.update({*THREADS} - _list_initial_variables(os.getpid()))
     elif dask is not None:
         try:
@@ -75,6 +76,10 @@ def note_engine_variables() -> None:
             return
         defaults = {name for name in _DASK_VARIABLES if nanny and os.environ.get(name) == "1"}
         engine_variables.update(defaults - _list_initial_variables(os.getppid()))
+
+
+def _is_ray_worker(ray: Any) -> bool:
+    return bool(ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
 
 
 def _list_initial_variables(pid: int) -> set[str]:
