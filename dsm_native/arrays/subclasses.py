@@ -39,7 +39,7 @@ def reduce_subclass(array: Any) -> Any:
     """Return a reduction that holds the elements as a plain view, if the class allows that."""
     numpy, kind = sys.modules["numpy"], type(array)
     view = numpy.ndarray.view, (_get_elements(array), kind)
-    if not _has_own_pickling(kind):
+    if not has_own_pickling(kind):
         state = None if isinstance(array, numpy.memmap) else object.__getstate__(array)
         return *view, state, None, None, set_attributes
     if not _accepts_stub(array):
@@ -123,7 +123,7 @@ def _get_elements(array: Any) -> Any:
     return kind.view(array, kind)
 
 
-def _has_own_pickling(kind: type) -> bool:
+def has_own_pickling(kind: type) -> bool:
     """Return whether a class outside numpy has defined how its instances are pickled."""
     return kind in copyreg.dispatch_table or any(
         not vars(base).keys().isdisjoint(_PICKLING_METHODS)
