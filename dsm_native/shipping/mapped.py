@@ -22,6 +22,7 @@ from dsm_native._base.stale_segments import FOLDER
 from dsm_native._lifetime.proc import list_mappings
 from dsm_native._native import upstream
 from dsm_native._native.arrays.files import find_address
+from dsm_native.arrays.subclasses import has_own_pickling, reduce_subclass
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import tensors
 
@@ -171,6 +172,8 @@ def _refer(value: Any, start: int, span: _Span) -> Any:
     if _is_record(value):
         return operator.getitem, (sys.modules["numpy"].asarray(value), ())
     if _is_array(value):
+        if has_own_pickling(type(value)):
+            return reduce_subclass(value)
         layout = value.shape, value.dtype, value.__array_interface__["data"][0] - start
         attributes = getattr(value, "__dict__", {})
         state = {name: one for name, one in attributes.items() if type(one) is not mmap.mmap}

@@ -62,6 +62,12 @@ def test_write_to_an_instance_reaches_the_shared_array_or_raises(kind, pool):
         assert np.asarray(array).tolist() == [0, 7, 0]
 
 
+def test_global_on_a_mapped_file_is_pickled_by_its_class(shared, tmp_path):
+    array = kinds.create(kinds.Column, np.memmap(tmp_path / "file", "f8", "w+", shape=3))
+    assert shared.submit(lambda: array.fill(7) or array.unit).result() == "pc"
+    assert np.asarray(array).tolist() == [7, 7, 7]
+
+
 @pytest.mark.long
 def test_columns_of_an_astropy_table_are_shared(freeze, pool):
     tables, units = map(pytest.importorskip, ["astropy.table", "astropy.units"])
