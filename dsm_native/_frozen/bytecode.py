@@ -132,6 +132,8 @@ def summarize(code: CodeType) -> Summary:
     """Return the summary of a code object."""
     if (summary := _summaries.get(id(code))) is None:
         if len(_summaries) >= _CACHED_MAX:
+            modules = [it for it in _summaries.copy().items() if it[1].code.co_name == "<module>"]
             _summaries.clear()
+            _summaries.update(modules[-_CACHED_MAX // 2 :])  # which are the slowest to repeat
         summary = _summaries[id(code)] = Summary(code)
     return summary

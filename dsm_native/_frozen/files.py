@@ -330,15 +330,18 @@ class _Request:
         sources = inspect_sources(self._sources, self._location, manifest)
         if len(sources) != len(records := manifest["sources"]):
             return f"it was built from {len(records)} sources instead of {len(sources)}"
-        origin = read_origin(file)
-        paths = origin["paths"] if origin else self._origin.infer_paths(file, sources)
-        if self._version is None and (change := self._origin.find_move(sources, paths)):
+        origin = read_origin(file) if self._version is None or manifest["paths"] else None
+
+        def list_paths() -> list[str | None]:
+            return origin["paths"] if origin else self._origin.infer_paths(file, sources)
+
+        if self._version is None and (change := self._origin.find_move(sources, list_paths())):
             return change
         if change := _find_inner_move(sources, manifest):
             return change
         if change := find_change(sources, records, proofs):
-            data = [index for index, path in enumerate(paths) if path is not None]
-            if len(data) == len(paths) or find_change(
+            data = [index for index, path in enumerate(list_paths()) if path is not None]
+            if len(data) == len(sources) or find_change(
                 [sources[it] for it in data], [records[it] for it in data], proofs
             ):
                 return change
@@ -346,7 +349,7 @@ class _Request:
             self._of_other_code = self._of_other_code or file
             return change
         if origin is None and self._version is None:
-            self._origin.adopt(file, paths)
+            self._origin.adopt(file, list_paths())
         proofs.save(file.count_sources())
         return None
 

@@ -14,6 +14,7 @@ import enum
 import functools
 import os
 import sys
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import (
@@ -46,6 +47,8 @@ _VALUES = {
     "numpy": ("generic", "dtype"),
     "operator": ("attrgetter", "itemgetter", "methodcaller"),
     "pathlib": ("PurePath",),
+    "re": ("Pattern",),
+    "struct": ("Struct",),
     "torch": ("dtype", "device"),
     "uuid": ("UUID",),
 }
@@ -99,7 +102,8 @@ class Fingerprint:
     """The hash of some callables and of all that they reach.
 
     Args:
-        roots: The callables. The packages that define them count as the program's own.
+        roots: The callables. The packages that define them count as the program's own, except for
+            a release from an index, which counts by its version.
         hash_code: Returns the hash of a code object. The default depends on Python's version.
         package: The only installed package that counts so, in place of those.
 
@@ -120,7 +124,8 @@ class Fingerprint:
     ) -> None:
         self._hash_code = hash_code
         packages = map(_find_package, roots) if package is None else [package]
-        self._packages = {it for it in packages if not is_installed(it, None)}
+        releases = {it: _find_release(it) for it in packages if not is_installed(it, None)}
+        self._packages = {package for package, version in releases.items() if version is None}
         self._variables: set[tuple[int, str]] = set()  # by the identity of their namespace or cell
         self._records: set[int] = set()  # the frozen dataclasses that are being described
         while True:
@@ -136,7 +141,7 @@ class Fingerprint:
             parts += map(self._describe_definition, self._definitions)  # which grows meanwhile
             if self._variables.isdisjoint(self._read):
                 break
-        self.digest = hash_text(ascii(parts))
+        self.digest = hash_text(ascii((parts, [*filter(None, releases.values())])))
 
     def is_own(self, name: Any, path: str | None) -> bool:
         """Return whether a module counts as a part of the program."""
@@ -232,15 +237,10 @@ class Fingerprint:
                 return self._describe_constant(vars(base)["__getnewargs__"](value))
         if getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
             return self._describe_record(value)
-        if issubclass(kind, getattr(sys.modules.get("re"), "Pattern", ())):
-            return value.pattern, value.flags
-        if issubclass(kind, getattr(sys.modules.get("_struct"), "Struct", ())):
-            return value.format
         if kind.__name__ in ("ufunc", "method_descriptor", "wrapper_descriptor"):
             return getattr(value, "__qualname__", value.__name__)
-        for package, names in _VALUES.items():
-            found = _read_attributes(sys.modules.get(package))
-            if any(issubclass(kind, found.get(name, ())) for name in names):
+        for package, name in map(_name_definition, kind.__mro__):
+            if name in _VALUES.get(package, ()):
                 return self._describe_library_value(value, package)
         return None
 
@@ -254,6 +254,8 @@ class Fingerprint:
         return description
 
     def _describe_library_value(self, value: Any, package: str) -> Any:
+        if package in ("re", "struct"):
+            return (value.pattern, value.flags) if package == "re" else value.format
         if package == "numpy" and hasattr(value, "tobytes"):  # its text depends on print options
             return str(value.dtype), value.tobytes()
         zone = getattr(value, "tzinfo", None) if package == "datetime" else None
@@ -328,7 +330,10 @@ class Fingerprint:
         if _is_generated(function):
             return "generated"
         if not self._is_own_namespace(function.__globals__):
-            return _name_definition(function), [*map(self._describe, _list_wrapped(function))]
+            name = _name_definition(function)
+            if "__wrapped__" in vars(function):  # it has taken the module of that function
+                name = str(function.__globals__.get("__name__")).partition(".")[0], name[1]
+            return name, [*map(self._describe, _list_wrapped(function))]
         self.functions.append(function)
         summary = summarize(function.__code__)
         for chain, is_free in summary.assigned:
@@ -378,6 +383,31 @@ def _find_package(root: Any) -> str:
     while isinstance(root, functools.partial):
         root = root.func
     return str(getattr(root, "__module__", None)).partition(".")[0]
+
+
+def _find_release(package: str) -> str | None:
+    """Return the version of an installed package, if no other code can have that version."""
+    names = _read_attributes(sys.modules.get(package))
+    version, path = names.get("__version__"), names.get("__file__")
+    if not isinstance(version, str) or not isinstance(path, str) or not is_installed(package, path):
+        return None
+    folder = os.path.dirname(path.removesuffix("/__init__.py"))
+    return str(version) if _is_from_index(folder, str(version)) else None
+
+
+@functools.cache
+def _is_from_index(folder: str, version: str) -> bool:
+    """An installer records the origin of a package that it has got from a directory or a file."""
+    with suppress(OSError):
+        ending = f"-{version}.dist-info"
+        records = [f"{folder}/{name}" for name in os.listdir(folder) if name.endswith(ending)]
+        for record in records:
+            if os.path.exists(f"{record}/direct_url.json"):
+                with open(f"{record}/INSTALLER", "rb") as installer:
+                    if installer.read().strip() != b"conda":  # which records its build directory
+                        return False
+        return bool(records)
+    return False
 
 
 def read_variable(owner: Any, name: str = "") -> Any:

@@ -36,11 +36,15 @@ def describe_imports(
     """Describe the program's modules behind the imports of a function with these globals."""
     parts: list[Any] = []
     pending = [*_list_modules(imports, names.get("__package__") or "")]
+    libraries = {"__main__", "dsm_native"}
     for name in pending:
-        if name.partition(".")[0] in ("__main__", "dsm_native"):
+        if name.partition(".")[0] in libraries:
             continue
         path = locate_module(name, "")
-        if not path.endswith(".py") or path in walk.late_files or not walk.is_own(name, path):
+        if not walk.is_own(name, path if os.path.isabs(path) else None):
+            libraries.add(name)
+            continue
+        if not path.endswith(".py") or path in walk.late_files:
             continue
         walk.late_files[path] = None
         if (code := _compile(name, path)) is None:

@@ -157,6 +157,31 @@ def test_fingerprint_is_the_same_under_every_hash_seed():
     assert int(run(script).stdout) == int(run(script).stdout)
 
 
+def test_fingerprint_is_the_same_whether_a_script_is_run_or_imported():
+    source = "import contextlib\n@contextlib.contextmanager\ndef main(): yield __name__"
+    namespaces = [{"__name__": name} for name in ("__main__", "__mp_main__", "app")]
+    for names in namespaces:
+        exec(source, names)
+    assert len({Fingerprint(names["main"]).digest for names in namespaces}) == 1
+
+
+@pytest.mark.parametrize("is_from_index", [False, True])
+def test_installed_program_counts_by_its_code_and_a_release_by_its_version(is_from_index):
+    digests = []
+    for number, version in (1, "1.0"), (2, "1.0"), (2, "1.1"):
+        (record := Path(f"site-packages/generated-{version}.dist-info")).mkdir(0o777, True, True)
+        (record / "INSTALLER").write_text("pip\n")
+        if not is_from_index:
+            (record / "direct_url.json").touch()
+        program = load(f"__version__ = {version!r}\nN = {number}\ndef main(): return N")
+        program.__file__ = os.path.abspath("site-packages/generated.py")
+        digests.append(Fingerprint(partial(program.main)).digest)
+    assert [digests[0] == digests[1], digests[1] == digests[2]] == [
+        is_from_index,
+        not is_from_index,
+    ]
+
+
 def test_long_chain_of_calls_needs_no_recursion():
     chain = "".join(f"def f{n}(): return f{n + 1}()\n" for n in range(3000)) + "main = f0\n"
     assert hash_main(f"{chain}f3000 = 1") != hash_main(f"{chain}f3000 = 2")
