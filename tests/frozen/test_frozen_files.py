@@ -219,6 +219,7 @@ def test_initializer_of_a_standard_pool_inherits_the_file(path):
 
 def test_opening_imports_little_and_still_passes_references(path):
     dsm.save_frozen(path, TABLE)
+    dsm.open_frozen(path, build=dict)  # records the origin
     script = """
 import os, sys
 os.getresuid = lambda: (1, 1, 1)  # root imports more from a private directory
