@@ -212,21 +212,28 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If an argument is invalid, or the existing queue differs in `acknowledge`.
         """
-        from dsm_native.sync import queue_settings
-        from dsm_native.sync.queues import MAXSIZE_MAX, Queue
+        from dsm_native.sync.queues import MAXSIZE_MAX
 
         capacity = (
             0 if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
         )
+        return self._open_queue(name, capacity, acknowledge, retunes=maxsize is not None)
+
+    def _open_queue(
+        self, name: str, maxsize: int, acknowledge: bool | None, retunes: bool = False
+    ) -> Queue:
+        """Unless it `retunes`, as for a pickled handle, `maxsize` applies only to a new queue."""
+        from dsm_native.sync import queue_settings
+        from dsm_native.sync.queues import Queue
+
         handle, name = self._handle, check_object_name(name)
-        stored = queue_settings.read_settings(handle, name) or queue_settings.DEFAULTS
-        limit = stored[0] if maxsize is None else capacity
+        stored = queue_settings.read_settings(handle, name) or (maxsize, False)
         acknowledges = stored[1] if acknowledge is None else bool(acknowledge)
-        opened: Queue = Queue(handle, name, limit, acknowledges)
+        opened: Queue = Queue(handle, name, maxsize if retunes else stored[0], acknowledges)
         self._agree("queue", name, acknowledge=(acknowledge, bool(opened.acknowledge)))
         opened._remove_orphans()
-        if maxsize is not None:
-            self._retune(opened, "maxsize of queue", capacity)
+        if retunes:
+            self._retune(opened, "maxsize of queue", maxsize)
         queue_settings.write_settings(handle, name, opened.maxsize, bool(opened.acknowledge))
         return opened
 
