@@ -243,6 +243,10 @@ static void test_owner_dies(bool detached) {
               DSM_PARTICIPANT_DEAD);
   dsm_cluster_unref(node);
   dsm_cluster_unref(node);
+  if (detached) { /* it was asked to stay */
+    CHECK_EQUAL(create(&node, &fault), DSM_EXISTS);
+    CHECK_EQUAL(dsm_cluster_clear(shape.name, DSM_CLEAR_ANY), DSM_OK);
+  }
   check_usable();
   fixture_abandon(&owner);
   dsm_sim_stop();
