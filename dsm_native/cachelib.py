@@ -37,6 +37,7 @@ from dsm_native.cluster.adapters import (
     cache_name,
     open_cache_of,
     record_timeout,
+    require_cluster,
 )
 from dsm_native.exceptions import KeyNotFoundError, UsageError
 
@@ -50,7 +51,7 @@ class Cache(BaseCache):
     """One cache for all workers of a host. cachelib's documentation describes its methods.
 
     Args:
-        cluster: The name of the cluster.
+        cluster: The name of the cluster. Required.
         default_timeout: Seconds until a value expires, as a number, a string such as "300" or a
             timedelta. 0 means never.
         ignore_delete_many_errors: Refused. Flask-Caching passes it, and withholds CACHE_KEY_PREFIX.
@@ -60,11 +61,16 @@ class Cache(BaseCache):
         threshold: The most entries, as for cachelib's `SimpleCache`. 0 means no limit.
         **options: Keywords of `dsm_native.open` and `Cluster.cache`. With `evict=False`, a full
             store evicts none of the entries.
+
+    Raises:
+        UsageError: If no cluster is named.
     """
+
+    _setting = 'cluster="{}"'  # for the error about a missing name
 
     def __init__(
         self,
-        cluster: str = "flask",
+        cluster: str | None = None,
         default_timeout: Any = 300,
         ignore_delete_many_errors: None = None,
         *,
@@ -80,7 +86,7 @@ class Cache(BaseCache):
             )
         super().__init__(default_timeout)
         self.key_prefix = key_prefix if callable(key_prefix) else str(key_prefix or "")
-        self._cluster = cluster
+        self._cluster = require_cluster(cluster, type(self).__module__, self._setting, "flask")
         self._options = {"maxsize": threshold, **options} if threshold else options
 
     @CacheOfFramework

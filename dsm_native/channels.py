@@ -40,7 +40,7 @@ from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import set_retained
-from dsm_native.cluster.adapters import cache_name, open_cluster_of
+from dsm_native.cluster.adapters import cache_name, open_cluster_of, require_cluster
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, StoreFullError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import cached_region
@@ -86,7 +86,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     """A channel layer with the extensions "groups" and "flush". Each message has one receiver.
 
     Args:
-        cluster: The name of the cluster.
+        cluster: The name of the cluster. Required.
         prefix: Separates the layers of several applications in one cluster.
         expiry: Seconds after which a message that was not received is dropped.
         group_expiry: Seconds after the latest `group_add` at which a membership ends.
@@ -106,7 +106,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     def __init__(
         self,
-        cluster: str = "channels",
+        cluster: str | None = None,
         *,
         prefix: str = "",
         expiry: Duration = 60,
@@ -127,6 +127,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             for pattern, value in self.compile_capacities(channel_capacity or {})
         ]
         self.group_expiry = check_seconds("group_expiry", group_expiry)
+        cluster = require_cluster(cluster, __name__, '"CONFIG": {"cluster": "{}"}', "channels")
         self._cluster_name, self._options = check_name(cluster), options
         self._name = cache_name("channels", prefix)
         self._cluster: Cluster | None = None

@@ -46,6 +46,7 @@ from dsm_native.cluster.adapters import (
     cluster_name,
     open_cache_of,
     record_timeout,
+    require_cluster,
     seconds_left,
 )
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
@@ -67,9 +68,10 @@ _IGNORED_OPTIONS = frozenset({
 
 
 def _cluster_of(location: Any) -> str:
+    """Return the cluster of a LOCATION, or "" if there is none."""
     if isinstance(location, list | tuple):
         location = ",".join(map(str, location))
-    return cluster_name(str(location or "django"))
+    return cluster_name(str(location)) if location else ""
 
 
 def _options_of(params: Mapping[str, Any]) -> dict[str, Any]:
@@ -164,15 +166,20 @@ class Cache(BaseCache):  # type: ignore[misc]
     Args:
         location: The cluster's name. Any other string, such as a URL or a path, is mapped to one.
         params: The alias's entry in `CACHES`.
+
+    Raises:
+        UsageError: If the alias has no LOCATION.
     """
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
         super().__init__({**params, "OPTIONS": params.get("OPTIONS") or {}})
-        self._location, self._params = location, params
+        setting = '"LOCATION": "{}" in CACHES'
+        self._cluster = require_cluster(_cluster_of(location), __name__, setting, "django")
+        self._params = params
 
     @CacheOfFramework
     def _cache(self) -> SharedCache[str, Any]:
-        cluster = _cluster_of(self._location)
+        cluster = self._cluster
         aliases = _aliases_of(cluster)
         # All aliases are prepared together, so that none inherits what another stores later.
         origins = [_origin_of(params, aliases) for params in (self._params, *aliases.values())]

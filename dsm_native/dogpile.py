@@ -1,6 +1,6 @@
 """A dogpile.cache backend: `make_region().configure("dsm_native", arguments={...})`.
 
-The arguments are `cluster`, the cluster's name, and keywords of `dsm_native.open` and
+The arguments are `cluster`, the required name of the cluster, and keywords of `dsm_native.open` and
 `Cluster.cache`. One caller computes a missing value for all processes. If its process is killed,
 another caller takes over.
 """
@@ -20,7 +20,7 @@ from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.batches import await_batch, delete_batch, put_batch, read_batch, read_key
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.waiting import await_change
-from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
+from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of, require_cluster
 from dsm_native.exceptions import ClosedError, DSMError, NotOwnerError, VersionConflictError
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.regions.holders import watch_holder
@@ -87,7 +87,8 @@ class Backend(BytesBackend):
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         self._options = dict(arguments)
-        self._cluster = self._options.pop("cluster", "dogpile")
+        name, setting = self._options.pop("cluster", None), 'arguments={"cluster": "{}"}'
+        self._cluster = require_cluster(name, __name__, setting, "dogpile")
 
     @CacheOfFramework
     def _cache(self) -> Cache[str, Any]:

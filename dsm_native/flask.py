@@ -25,6 +25,8 @@ class Cache(cachelib.Cache, BaseCache):
     use the same entries.
     """
 
+    _setting = 'CACHE_OPTIONS = {"cluster": "{}"}'
+
     @classmethod
     def factory(
         cls, app: Any, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]

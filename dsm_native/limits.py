@@ -29,7 +29,7 @@ from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.writes import until_unchanged
-from dsm_native.cluster.adapters import CacheOfFramework, cache_name, open_cache_of
+from dsm_native.cluster.adapters import CacheOfFramework, cache_name, open_cache_of, require_cluster
 from dsm_native.exceptions import DSMError, UsageError
 from dsm_native.regions.steps import run_step
 
@@ -71,8 +71,9 @@ class Storage(
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         parts = urlsplit(uri or "dsm://")
+        name, setting = parts.netloc + parts.path.rstrip("/"), f'the URI "{parts.scheme}://{{}}"'
         try:
-            self._cluster = check_name(parts.netloc + parts.path.rstrip("/") or "limits")
+            self._cluster = check_name(require_cluster(name, __name__, setting, "limits"))
         except UsageError as error:
             raise ConfigurationError(
                 f"cannot use the storage {redact(str(uri))!r}: {error}"

@@ -25,7 +25,7 @@ from dsm_native._native.parsing import Count, Size
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.cluster.adapters import LINGER_S, open_cluster_of
+from dsm_native.cluster.adapters import LINGER_S, open_cluster_of, require_cluster
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError, StoreFullError
 from dsm_native.regions.steps import run_step
@@ -106,7 +106,7 @@ class _LinkedManager:
 
     def __init__(
         self,
-        cluster: str = "socketio",
+        cluster: str | None = None,
         channel: str = "socketio",
         write_only: bool = False,
         logger: Any = None,
@@ -115,6 +115,7 @@ class _LinkedManager:
         max_bytes: Size | None = None,
         **options: Any,
     ) -> None:
+        cluster = require_cluster(cluster, __name__, 'cluster="{}"', "socketio")
         super().__init__(  # type: ignore[call-arg]
             channel=channel, write_only=write_only, logger=logger
         )
@@ -160,7 +161,7 @@ class Manager(_LinkedManager, socketio.PubSubManager):  # type: ignore[misc]
     """A client manager for `socketio.Server` and Flask-SocketIO.
 
     Args:
-        cluster: The name of the cluster.
+        cluster: The name of the cluster. Required.
         channel: Separates several applications in one cluster.
         write_only: Whether the manager only emits, as in a process without a server.
         logger: The logger. Defaults to that of the server.

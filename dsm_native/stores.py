@@ -248,13 +248,20 @@ class Redis(_Store):
     Args:
         server: A URL, or a `redis.Redis` without `decode_responses`. Only a store that was given a
             URL can be pickled.
-        prefix: The start of every Redis key of this store. A string key follows it unchanged.
+        prefix: The start of every Redis key of this store. Required. A string key follows it
+            unchanged. The store owns all keys that start with it, so "" is the whole database.
 
     Raises:
-        UsageError: If the client is asynchronous or decodes responses.
+        UsageError: If there is no prefix, or the client is asynchronous or decodes responses.
     """
 
-    def __init__(self, server: Any, prefix: str = "") -> None:
+    def __init__(self, server: Any, prefix: str | None = None) -> None:
+        if not isinstance(prefix, str):
+            raise UsageError(
+                f"cannot open the Redis store with prefix={prefix!r}: its keys need a prefix that "
+                'no other program uses. Pass a str, as in stores.Redis(server, "myapp:"), or the '
+                'prefix "" for the data that was stored without one'
+            )
         self._server, self.prefix = server, prefix
         named = isinstance(server, str)
         self._client = importlib.import_module("redis").from_url(server) if named else server

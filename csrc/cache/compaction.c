@@ -34,11 +34,9 @@ static uint64_t compact_window(dsm_call *call, uint64_t bytes) {
 }
 
 uint64_t dsm_cache_compact(dsm_call *call, dsm_cache *cache, const dsm_survey *survey,
-                           uint64_t hash, uint64_t bytes) {
+                           uint64_t limit, uint64_t hash, uint64_t bytes) {
   dsm_pressure *state = &cache->pressure;
-  dsm_bound bound = dsm_cache_bound(call->space, cache);
-  if (bound.kind != DSM_BOUND_BYTES) return UINT64_MAX;
-  uint64_t limit = bound.limit * cache->replicas, backed = survey->used + survey->free;
+  uint64_t backed = survey->used + survey->free;
   uint64_t before = dsm_load_relaxed_u64(&state->backed), debt = dsm_load_relaxed_u64(&state->debt);
   dsm_store_relaxed_u64(&state->backed, backed);
   if (before && backed > before && backed > limit + limit / 8)
@@ -53,5 +51,5 @@ uint64_t dsm_cache_compact(dsm_call *call, dsm_cache *cache, const dsm_survey *s
     gather(call, cache, hash, bytes);
     return 0;
   }
-  return debt ? STEP_BYTES : dsm_max(bound.limit / 64, STEP_BYTES);
+  return debt ? STEP_BYTES : dsm_max(limit / cache->replicas / 64, STEP_BYTES);
 }

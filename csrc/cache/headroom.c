@@ -7,6 +7,7 @@
 #include "../stripe/slab_geometry.h"
 #include "compaction.h"
 #include "make_space.h"
+#include "quota.h"
 #include "reclaim.h"
 #include "vacate.h"
 
@@ -17,7 +18,6 @@
 #define CREDIT_BYTES_MIN (256 * DSM_KIB)
 #define CREDIT_BYTES_MAX (64 * DSM_MIB)
 #define EVICTION_FACTOR 4u /* a put evicts at most this many times its size by policy */
-#define CULPRIT_SHARE 8u   /* of a memory limit; smaller caches are not blamed for reaching it */
 
 /* The bytes that the memory limits leave to caches. The kernel cannot evict entries for a large
  * request, so caches leave more than the margin of a small hard limit. At a high limit they leave
@@ -27,12 +27,6 @@ static uint64_t measure_allowance(const dsm_os_budget *budget, uint64_t cached) 
   uint64_t hard = dsm_min(budget->available, budget->free - dsm_min(budget->free, spare));
   uint64_t high = budget->high_free - dsm_min(budget->high_free, cached);
   return dsm_min(hard, dsm_max(budget->below_high, high));
-}
-
-/* Whether the caches without a bound take half of a memory limit, or have filled the rest of it. */
-static bool crowds_limit(const dsm_os_budget *budget, const dsm_survey *survey, bool is_reached) {
-  return dsm_min(survey->unbounded, budget->shared) >=
-         budget->ceiling / (is_reached ? CULPRIT_SHARE : 2);
 }
 
 /* Asks the kernel how much memory is left, and decides whether the next puts must evict. Returns
@@ -45,8 +39,7 @@ static uint64_t review(dsm_call *call, dsm_cache *cache, dsm_survey *survey,
   uint64_t needed = headroom + put->bytes * cache->replicas;
   dsm_os_budget budget = dsm_os_budget_read();
   uint64_t allowance = measure_allowance(&budget, survey->bytes);
-  *put->needs_bound = dsm_cache_bound(call->space, cache).kind == DSM_BOUND_NONE &&
-                      crowds_limit(&budget, survey, allowance < needed + DSM_KERNEL_SPARE_BYTES);
+  if (dsm_quota_applies(call->space, cache)) dsm_quota_update(cache, &budget);
   uint64_t kernel = dsm_min(allowance, budget.shm_free);
   kernel -= dsm_min(kernel, DSM_KERNEL_SPARE_BYTES);
   uint64_t growth = dsm_min(kernel, survey->least_unbacked * survey->nodes);
@@ -67,19 +60,32 @@ static uint64_t review(dsm_call *call, dsm_cache *cache, dsm_survey *survey,
       CREDIT_BYTES_MAX);
 }
 
+/* Keeps the quota, if it applies. Returns the bytes to compact the cache's replicas to, or 0. */
+static uint64_t apply_bound(dsm_call *call, dsm_cache *cache, const dsm_admission *put) {
+  dsm_bound bound = dsm_cache_bound(call->space, cache);
+  if (bound.kind != DSM_BOUND_NONE)
+    return bound.kind == DSM_BOUND_BYTES ? bound.limit * cache->replicas : 0;
+  bool is_full = dsm_quota_admit(call, cache, put->hash, put->adds ? put->bytes : 0);
+  return is_full ? dsm_quota_bytes(cache) : 0;
+}
+
 /* Does the work that is due after a number of bytes have been put, and grants new credit. */
 static void renew_credit(dsm_call *call, dsm_cache *cache, const dsm_admission *put) {
   uint64_t bytes = put->bytes;
   dsm_pressure *state = &cache->pressure;
   dsm_survey survey;
   uint64_t left = dsm_load_relaxed_u64(&state->until_review), credit = CREDIT_BYTES_MIN;
+  uint64_t limit = apply_bound(call, cache, put);
+  uint64_t most = dsm_quota_applies(call->space, cache) ? DSM_QUOTA_STEP_BYTES : UINT64_MAX;
   if (dsm_survey_arenas(call->space, &survey)) {
     left += dsm_load_relaxed_u64(&state->credit);
     left = left < bytes ? review(call, cache, &survey, put) : left - bytes;
-    credit = dsm_min(left, dsm_cache_compact(call, cache, &survey, put->hash, bytes));
+    if (limit)
+      most = dsm_min(most, dsm_cache_compact(call, cache, &survey, limit, put->hash, bytes));
+    credit = dsm_min(left, most);
     dsm_store_relaxed_u64(&state->until_review, left - credit);
   }
-  dsm_store_relaxed_u64(&state->credit, credit);
+  dsm_store_relaxed_u64(&state->credit, dsm_min(credit, most));
 }
 
 /* Evicts by policy from the largest cache. */

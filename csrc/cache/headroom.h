@@ -19,10 +19,9 @@
 /* A put that is about to allocate. */
 typedef struct dsm_admission {
   uint64_t hash;
-  uint64_t bytes;    /* of the object */
-  bool adds;         /* the key is new, and no entry was evicted for the bound */
-  uint32_t *spare;   /* as for dsm_cache_evict_for */
-  bool *needs_bound; /* out: as in dsm_cache_request */
+  uint64_t bytes;  /* of the object */
+  bool adds;       /* the key is new, and no entry was evicted for the bound */
+  uint32_t *spare; /* as for dsm_cache_evict_for */
 } dsm_admission;
 
 /* Returns whether the put needs dsm_cache_admit. If not, spends this process's credit. */

@@ -109,7 +109,7 @@ static uint64_t estimate_bytes(const dsm_space *space, dsm_cache *cache, bool ex
 
 static void survey_caches(dsm_space *space, bool exact, dsm_survey *out) {
   uint64_t page = 0, most = 0, most_yielding = 0;
-  out->bytes = out->unbounded = out->largest = out->yielding = 0;
+  out->bytes = out->largest = out->yielding = 0;
   out->restoring = false;
   for (uint32_t step = 0; step < DSM_REGIONS_MAX; step++) {
     dsm_cache cache;
@@ -119,8 +119,6 @@ static void survey_caches(dsm_space *space, bool exact, dsm_survey *out) {
     uint64_t bytes = estimate_bytes(space, &cache, exact) * cache.replicas;
     out->restoring |= (traits & DSM_CACHE_RESTORING) != 0;
     out->bytes += bytes;
-    if (traits & DSM_CACHE_YIELDS && dsm_cache_bound(space, &cache).kind == DSM_BOUND_NONE)
-      out->unbounded += bytes;
     if (bytes > most) most = bytes, out->largest = page;
     if (traits & DSM_CACHE_YIELDS && bytes > most_yielding)
       most_yielding = bytes, out->yielding = page;

@@ -15,7 +15,6 @@
 
 typedef struct dsm_survey {
   uint64_t bytes;          /* of evictable and expired entries, in all replicas */
-  uint64_t unbounded;      /* the part of `bytes` in yielding caches without a bound */
   uint64_t largest;        /* the page of the cache with most of those bytes, or 0 */
   uint64_t yielding;       /* the same among the caches with DSM_CACHE_YIELDS */
   bool restoring;          /* a cache has entries without tickets, which `bytes` omits */

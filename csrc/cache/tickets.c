@@ -233,7 +233,7 @@ dsm_status dsm_cache_set_bound(dsm_call *call, dsm_cache *cache, dsm_bound bound
   dsm_bound before = dsm_cache_bound(call->space, cache);
   uint64_t limit = bound.limit < DSM_BOUND_MAX ? bound.limit : DSM_BOUND_MAX;
   dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &self.record->bound, limit << 2 | bound.kind);
-  if ((before.kind == DSM_BOUND_BYTES) != (bound.kind == DSM_BOUND_BYTES)) rebuild(&self);
+  if (before.kind != bound.kind) rebuild(&self);
   return unlock(&self, DSM_OK);
 }
 

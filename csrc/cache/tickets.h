@@ -97,6 +97,7 @@ typedef struct dsm_pressure {
   dsm_atomic_u64 source;       /* the page of the cache to evict from */
   dsm_atomic_u64 backed;       /* the size of the arenas at the last check */
   dsm_atomic_u64 debt;         /* still to be examined for compaction */
+  dsm_atomic_u64 quota;        /* see quota.h; 0: not computed yet */
   dsm_atomic_u32 shrinks;      /* 1: other data has taken the headroom */
 } dsm_pressure;
 
@@ -137,7 +138,11 @@ static inline uint64_t dsm_entry_bytes(uint64_t key_bytes, uint64_t value_bytes)
   return value_bytes + long_key + rounding + DSM_CACHE_ENTRY_BYTES;
 }
 
+/* Without a bound, the unit is DSM_CACHE_ENTRY_BYTES (quota.h). A value of a similar size then has
+ * the same weight, and replaces another without the cache's lock. */
 static inline uint64_t dsm_bound_weight(dsm_bound bound, uint64_t bytes) {
+  if (bound.kind == DSM_BOUND_NONE)
+    return (bytes + DSM_CACHE_ENTRY_BYTES / 2) / DSM_CACHE_ENTRY_BYTES;
   return bound.kind == DSM_BOUND_BYTES ? bytes : 1;
 }
 

@@ -7,6 +7,7 @@
 #include "access.h"
 #include "headroom.h"
 #include "make_space.h"
+#include "quota.h"
 #include "reclaim.h"
 
 #define SWEEP_EVERY 16u   /* new keys between two sweeps */
@@ -101,6 +102,11 @@ static bool claims_more(const dsm_space *space, dsm_cache *cache, const dsm_plac
              dsm_size_unpack(&ticket->weight);
 }
 
+static bool is_oversized(const dsm_space *space, dsm_cache *cache, dsm_bound bound,
+                         uint64_t bytes) {
+  return dsm_bound_weight(bound, bytes) > bound.limit || dsm_quota_refuses(space, cache, bytes);
+}
+
 /* Raises the ticket's claim, publishes the entry, then lowers the claim (tickets.h). */
 static dsm_status store(writer *self, draft *next) {
   dsm_cache_access *access = &self->access;
@@ -111,9 +117,10 @@ static dsm_status store(writer *self, draft *next) {
   dsm_bound bound = dsm_cache_bound(space, cache);
   bool may_drop = !self->overdraw || self->request->operation == DSM_CACHE_MARK_SAVED;
   if (wanted.queue == DSM_QUEUE_SMALL && !next->trailer.holder_count && may_drop &&
-      dsm_bound_weight(bound, wanted.bytes) > bound.limit) {
+      is_oversized(space, cache, bound, wanted.bytes)) {
     if (found_of(self)->offset) DSM_TRY(delete_entry(self));
     self->request->version = 0;
+    self->request->exceeds_quota = bound.kind == DSM_BOUND_NONE;
     return DSM_OK;
   }
   dsm_placement claim = wanted;
@@ -348,10 +355,10 @@ static dsm_status admit(writer *self, dsm_call *call, dsm_cache *cache, const ds
   if (DSM_UNLIKELY(dsm_cache_paused(space, cache)) && request->optional)
     DSM_TRY(dsm_cache_await_resumption(call, cache));
   if (DSM_LIKELY(!dsm_cache_spend(cache, bytes)) || !dsm_cache_yields(space, cache)) return DSM_OK;
-  dsm_bound bound = dsm_cache_bound(space, cache);
-  if (dsm_bound_weight(bound, request->length) > bound.limit) return DSM_OK;
+  uint64_t entry_bytes = dsm_entry_bytes(key->length, request->length);
+  if (is_oversized(space, cache, dsm_cache_bound(space, cache), entry_bytes)) return DSM_OK;
   dsm_admission put = {key->hash, bytes, !self->needed && guess_adds(space, key, request),
-                       &self->spare, &self->request->needs_bound};
+                       &self->spare};
   dsm_cache_admit(call, cache, &put);
   return DSM_OK;
 }

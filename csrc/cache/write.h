@@ -41,7 +41,7 @@ typedef struct dsm_cache_request {
   bool unexpired;      /* an expired value matches no `if_version` */
   bool fills;          /* hint: the put replaces a placeholder, so it will need space */
   bool optional;       /* the caller can do without storing the value, so little is evicted */
-  bool needs_bound;    /* out: caches without a bound, such as this one, crowd a memory limit */
+  bool exceeds_quota;  /* out: the value was not stored for that reason (quota.h) */
   uint64_t version;    /* out: the new or conflicting version; 0: the value exceeds the bound */
   int64_t counter;     /* out */
   uint32_t backlog_ms; /* out: see dsm_placement */

@@ -12,11 +12,9 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import check_level, check_seconds
 from dsm_native._native.caches.cache import PRESENT, Entry
-from dsm_native._native.cluster.budget import Budget
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.prefixes import Prefix
 from dsm_native.cache.contents import Entries
@@ -37,8 +35,6 @@ class CacheBase(Entries):
     """The settings, reads and helpers that every kind of cache has. See `Cache`."""
 
     _is_cache = True  # transactions refuse it
-
-    _has_warned_of_bound = False
 
     def __init__(
         self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
@@ -72,20 +68,12 @@ class CacheBase(Entries):
 
     def _start(self) -> None:
         """Prepare for this process's first read or write."""
+        if self._writes_back:  # each process that uses the cache also saves
+            self._storage.check_writable()
         self._maintenance.start()
 
     def _notify(self, kind: str, key: Any) -> None:
         self._notifier.notify(kind, key)
-
-    def _warn_of_missing_bound(self) -> None:
-        if not self._has_warned_of_bound:
-            self._has_warned_of_bound = True
-            warn(
-                "cache %r has no bound, and such caches are filling the memory limit of %d MiB. "
-                "The kernel cannot evict their entries, so a large request may get the service "
-                "killed or stalled; pass max_bytes= to each cache",
-                self.name, Budget().ceiling >> 20, once="cache without a bound",
-            )  # fmt: skip
 
     def _on_copy(self) -> None:
         if self._settings.on_change == "update":

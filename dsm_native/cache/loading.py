@@ -9,7 +9,7 @@ load at once. A transient error thus causes no stampede, and a lasting one reach
 within three load times.
 
 An expired entry that is not written back yet is saved before its key is loaded, because the backing
-store has an older value until then.
+store has an older value until then. If that save fails, the caller gets its error.
 """
 
 from __future__ import annotations
@@ -104,15 +104,6 @@ class Request:
         left = self._started + self.cache._settings.load_timeout - self.cache._now()
         return max(0.001, min(left, RECHECK_S))
 
-    def save(self) -> None:
-        """Save the `unsaved` entry. If that fails, the request ends without a value."""
-        try:
-            self.cache._save_expired(self.key)
-        except Exception as error:
-            self.cache._count_miss()
-            self.done = True
-            warn_unsaved(self.cache, self.key, error)
-
     def _count_failed_load(self, entry: Entry) -> None:
         awaited = self._awaited
         if awaited and awaited not in entry.holders:
@@ -164,16 +155,6 @@ class Request:
         return True
 
 
-def warn_unsaved(cache: CacheBase, key: Any, error: Exception) -> None:
-    """Report why a key counts as absent although the backing store may have a value."""
-    warnings.warn(
-        f"cache {cache.name!r} reports {key!r} as absent: its value has expired and is not saved "
-        f"yet, so the backing store has an outdated one: {error!r}",
-        RuntimeWarning,
-        stacklevel=5,
-    )
-
-
 def _encloses(holder: Holder) -> bool:
     """Return whether the running code was called by that holder's loader."""
     loads = enclosing_loads.get()
@@ -202,7 +183,7 @@ def obtain(request: Request, load: Callable[[], Any]) -> Any:
         with request:
             while request.must_wait():
                 if request.unsaved:
-                    request.save()
+                    request.cache._save_expired(request.key)
                 else:
                     await_change(request.cache, request.key, request.version, request.pause())
             if not request.done:
@@ -226,7 +207,7 @@ async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> 
                 if not must_wait:
                     break
                 if request.unsaved:
-                    await beside(request.save)
+                    await beside(request.cache._save_expired, request.key)
                 else:
                     await recheck_after(
                         request.cache, request.key, request.version, request.pause()

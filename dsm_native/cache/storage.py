@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import mmap
 import os
 from collections import ChainMap, OrderedDict, UserDict
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from dsm_native._base.log import warn
 from dsm_native._native.regions.reader import missing
 from dsm_native.exceptions import UsageError
 
@@ -22,6 +22,39 @@ NO_VALUE: Any = missing()  # loaded for a missing key, and saved to delete a key
 FUNCTIONS = ("load", "save", "delete", "load_many", "save_many", "delete_many")
 # A subclass that overrides this method may write elsewhere.
 _PRIVATE_SETTERS = [kind.__setitem__ for kind in (dict, OrderedDict, UserDict, ChainMap)]
+
+
+class _PrivateStore:
+    """Guards a store in the memory of one process. A forked child has a copy of that store.
+
+    The child may read its copy until the owner's next save, and never writes to it.
+    """
+
+    def __init__(self, cache: str) -> None:
+        self._cache, self._pid = cache, os.getpid()
+        self._saves = 0
+        self._owner_saves = memoryview(mmap.mmap(-1, 8)).cast("Q")  # shared with forked children
+
+    def error(self, action: str) -> UsageError:
+        return UsageError(
+            f"cannot {action} cache {self._cache!r}: its backing store is a dict, and another "
+            f"process has only a copy of that. Use a store that all processes share, such as "
+            f"stores.SQLite(path, table) or a region, or pass load=mapping.__getitem__ if the "
+            f"cache only reads"
+        )
+
+    def check_owner(self) -> None:
+        if os.getpid() != self._pid:
+            raise self.error("let a forked process write to")
+
+    def begin_save(self) -> None:
+        self.check_owner()
+        self._owner_saves[0] = self._saves = self._saves + 1
+
+    def load(self, load: Callable[[Any], Any], key: Any) -> Any:
+        if self._saves != self._owner_saves[0] and os.getpid() != self._pid:
+            raise self.error(f"load {key!r} from an outdated copy into")
+        return load(key)
 
 
 class Storage:
@@ -40,8 +73,11 @@ class Storage:
         self.saves = "save" in given or "save_many" in given
         self.deletes = "delete" in given or "delete_many" in given
         owner = getattr(given.get("save"), "__self__", None)
-        self._is_private = getattr(type(owner), "__setitem__", None) in _PRIVATE_SETTERS
-        self._name, self._pid = name, os.getpid()
+        self._private: _PrivateStore | None = None
+        if getattr(type(owner), "__setitem__", None) in _PRIVATE_SETTERS:
+            self._private = _PrivateStore(name)
+            if store is not None:
+                given["load"] = partial(self._private.load, given["load"])
         if self.deletes and not self.saves:
             raise UsageError(
                 "cannot open a cache that can delete from its backing store but not write to it; "
@@ -49,16 +85,14 @@ class Storage:
             )
 
     def warn_if_private(self) -> None:
-        """Warn if the store is in this process's memory. Call this when another one gets a copy."""
-        if self._is_private:
-            warn(
-                "the backing store of cache %r is a dict, so a task or child process writes to its "
-                "own copy, and the old value returns after an eviction; use a store that all "
-                "processes share, such as stores.SQLite(path, table) or a region, or pass "
-                "load=mapping.__getitem__ if the cache only reads",
-                self._name,
-                once=("private store", self._name, self._pid),
-            )
+        """Raise UsageError if the receiver of a pickle would write to its own copy of the store."""
+        if self._private:
+            raise self._private.error("pickle")
+
+    def check_writable(self) -> None:
+        """Raise UsageError if this process has only a copy of the store."""
+        if self._private:
+            self._private.check_owner()
 
     def prepare(self) -> None:
         """Start the event loop that saving needs, because no thread can start at exit."""
@@ -88,8 +122,8 @@ class Storage:
 
     def save(self, changes: Mapping[Any, Any]) -> None:
         """Store values and delete keys with NO_VALUE. After an error, any part may be done."""
-        if self._is_private and os.getpid() != self._pid:
-            self.warn_if_private()
+        if self._private:
+            self._private.begin_save()
         gone = [key for key, value in changes.items() if value is NO_VALUE]
         values = {key: value for key, value in changes.items() if value is not NO_VALUE}
         if values and "save_many" in self._given:
@@ -106,13 +140,15 @@ class Storage:
 
 def _functions_of(store: Any) -> dict[str, Any]:
     if hasattr(store, "connection_pool") and hasattr(store, "mget"):
-        from dsm_native.stores import Redis
-
-        store = Redis(store)  # a bare redis-py client would return bytes for every value
+        raise UsageError(
+            "cannot use a Redis client as store=: its keys need a prefix that no other program "
+            'uses. Pass store=stores.Redis(client, "myapp:"), or the prefix "" for the data that '
+            "was stored without one"
+        )
     if isinstance(store, (str, bytes)):
         raise UsageError(
             "store must be a mapping, not a path or URL; "
-            "pass stores.SQLite(path, table) or stores.Redis(url)"
+            "pass stores.SQLite(path, table) or stores.Redis(url, prefix)"
         )
     if not hasattr(store, "__getitem__"):
         raise UsageError(f"store must be a mapping, not {store!r}")

@@ -1,7 +1,6 @@
 """Opens the shared caches behind the adapters for Django, cachelib, dogpile.cache and limits.
 
-An adapter differs from `open` in what a deploy needs. Its cluster lingers by default, and a cluster
-of another segment layout is left to the workers that use it.
+An adapter differs from `open` in what a deploy needs: its cluster lingers by default.
 
 A process opens each configuration once. Django creates an adapter per thread or request, and an old
 worker must not apply its settings again each time.
@@ -10,24 +9,19 @@ worker must not apply its settings again each time.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
-import logging
 import math
-import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsm_native._base import stale_segments
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_flag, check_name, redact
-from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.cluster.members import LAYOUT_VERSION, sizes
+from dsm_native._native.cluster.members import sizes
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import Entries, cache_names, set_retained
 from dsm_native.cache.opening import check_write_strategy, record_setting
@@ -35,18 +29,16 @@ from dsm_native.cache.settings import NAME_BYTES_MAX, CacheSettings
 from dsm_native.cache.storage import Storage
 from dsm_native.cache.waiting import run_locked
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.cluster.opening import RETRY_S, check_as_visitor
+from dsm_native.cluster.opening import check_as_visitor
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.cluster.settings import ClusterSettings
-from dsm_native.exceptions import LayoutError, UsageError, VersionConflictError
+from dsm_native.exceptions import UsageError, VersionConflictError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync.locks import Lock
 
 LINGER_S = 60.0
 # Cache name -> whether an adapter that separates prefixes has created it, or has finished copying.
 _PREPARED = SAVED_REGIONS + "adapters"
-_CLUSTER_NAME_MAX = 63
-_CHOICE_TIMEOUT_S = 10.0  # a stopped process may hold the lock
 
 _timeouts: PerHandle[set[tuple[str, float]]] = PerHandle(lambda _: set(), inherited=True)
 # The options are retained because the key holds the ids of some.
@@ -84,6 +76,25 @@ class CacheOfFramework:
         return found
 
 
+def require_cluster(name: str | None, adapter: str, setting: str, former: str) -> str:
+    """Return the cluster that an adapter was given, or raise UsageError if it was given none.
+
+    Args:
+        name: The value of the setting.
+        adapter: The adapter's name, for the error.
+        setting: An example of the setting, with "{}" in place of the name.
+        former: The default name of earlier releases, under which a user may have data.
+    """
+    if name is None or name == "":
+        raise UsageError(
+            f"cannot use {adapter} without the name of a cluster: all programs of a user that "
+            f"pass the same name share their data. Set {setting.replace('{}', 'myapp')} with a "
+            f"name of your own, or {setting.replace('{}', former)} for the data under the former "
+            f"default"
+        )
+    return name
+
+
 def cluster_name(location: str) -> str:
     """Return a location if it is a valid cluster name, and otherwise derive one from it."""
     if stale_segments.NAME.fullmatch(location) or location.startswith("etcd://"):
@@ -99,14 +110,6 @@ def cache_name(adapter: str, prefix: str) -> str:
     if name.isprintable() and len(name.encode()) <= NAME_BYTES_MAX:
         return name
     return f"{adapter}#{_digest(prefix)}"
-
-
-def fallback_name(name: str) -> str:
-    """Return the cluster that adapters use if `name` has another segment layout."""
-    suffix = f".layout{LAYOUT_VERSION}"
-    if len(name + suffix) > _CLUSTER_NAME_MAX:
-        name = f"{name[:32]}.{_digest(name)}"
-    return name + suffix
 
 
 def seconds_left(cache: Cache[Any, Any], expires: float) -> float:
@@ -184,66 +187,16 @@ def record_timeout(cache: Cache[Any, Any], setting: str, seconds: float) -> None
 
 
 def _open_cluster(name: str, options: dict[str, Any], check: Callable[[Handle], object]) -> Cluster:
-    """Open the cluster or its fallback. `check` can refuse it without keeping it alive."""
-
-    def open_checked(chosen: str) -> Cluster:
-        check_as_visitor(chosen, check)
-        cluster: Cluster = open_cluster(chosen, **options)
-        return cluster
-
+    """Open the cluster. `check` can refuse it without keeping it alive."""
     if isinstance(name, str) and "://" in name:
         raise UsageError(
             f"cannot open a cache at {redact(name)!r}: caches are local to one host; give the name "
             f"of a cluster instead of a URL"
         )
     name = check_name(name)
-    fallback = fallback_name(name)
-    with _choosing(name):
-        # Later workers must join the fallback too, even if the old cluster has ended meanwhile.
-        if not os.path.exists(f"{stale_segments.FOLDER}/{stale_segments.control_of(fallback)}"):
-            try:
-                return open_checked(name)
-            except LayoutError:
-                logging.getLogger("dsm_native").warning(
-                    "cluster %r has the segment layout of another dsm_native release, so this "
-                    "release starts the empty cluster %r instead. Old workers keep using %r; if it "
-                    "outlives them, remove it with `dsm stop %s`",
-                    name,
-                    fallback,
-                    name,
-                    name,
-                )
-        return open_checked(fallback)
-
-
-@contextlib.contextmanager
-def _choosing(name: str) -> Iterator[None]:
-    """Let one process at a time choose between a cluster and its fallback.
-
-    Otherwise the old cluster could end between two workers' attempts, and each would create its
-    own. The lock is a file that its holder unlinks. The next holder removes one left by a kill.
-    """
-    path = f"{stale_segments.FOLDER}/lock.{stale_segments.control_of(name)}"
-    deadline = time.monotonic() + _CHOICE_TIMEOUT_S
-    with contextlib.ExitStack() as held:
-        with contextlib.suppress(OSError):  # opening the cluster reports a full /dev/shm better
-            while not _try_lock(path, held) and time.monotonic() < deadline:
-                held.close()
-                time.sleep(RETRY_S)
-        yield
-
-
-def _try_lock(path: str, held: contextlib.ExitStack) -> bool:
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    held.callback(os.close, descriptor)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    if os.fstat(descriptor).st_nlink == 0:  # its previous holder has released it
-        return False
-    held.callback(Path(path).unlink, missing_ok=True)
-    return True
+    check_as_visitor(name, check)
+    cluster: Cluster = open_cluster(name, **options)
+    return cluster
 
 
 def _prepare(cluster: Cluster, origins: Sequence[Origin]) -> None:

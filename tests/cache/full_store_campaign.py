@@ -68,7 +68,8 @@ class Calls:
 
     def __init__(self, cluster, draw):
         self.cluster, self.draw, self.names = cluster, draw, map(str, itertools.count())
-        self.pages, self.models = cluster.cache("pages"), collections.defaultdict(dict)
+        self.pages = cluster.cache("pages", maxsize=10**9)  # so that it fills the store
+        self.models = collections.defaultdict(dict)
         self.stores = {}
 
     def _write(self, name, open_store, sizes=KEPT_SIZES):

@@ -93,7 +93,7 @@ def test_large_allocations_succeed_while_many_processes_fill_the_cache(nodes):
             while True:
                 pages.put(draw.random(), bytes(draw.choice([100, 3000, 20_000, 200_000])))
         with dsm.Cluster({nodes}) as cluster:
-            pages = cluster.cache("pages")
+            pages = cluster.cache("pages", maxsize=10**9)
             for number in range(60_000):
                 pages[number] = bytes(1000)
             fork = multiprocessing.get_context("fork")
@@ -131,7 +131,7 @@ def test_a_value_whose_replicas_exceed_shared_memory_evicts_nothing():
     source = """if True:
         import pytest, dsm_native as dsm
         with dsm.Cluster(2) as cluster:
-            pages = cluster.cache("pages")
+            pages = cluster.cache("pages", maxsize=10**9)
             pages.put_many(dict.fromkeys(range(15_000), bytes(3000)))
             before = len(pages)
             with pytest.raises(dsm.StoreFullError, match="size of /dev/shm"):

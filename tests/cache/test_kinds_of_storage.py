@@ -169,7 +169,7 @@ def test_redis_store_preserves_keys_and_values(shared, label, url):
     items = {"7": 7, 7: "7", (7, b"7"): [7], None: None, "\0": b""}
     store = dsm.stores.Redis(url, "[a]*")
     cache = shared.cache(label, store=store, write="back", flush_delay=0.01)
-    shared.cache(f"{label} bare", store=client)["another's"] = {"a": 1}
+    shared.cache(f"{label} bare", store=dsm.stores.Redis(client, ""))["another's"] = {"a": 1}
     cache.update(items, gone=0)
     del cache["gone"]
     eventually(lambda: not cache._dirty_count(), "all is saved")
@@ -177,6 +177,15 @@ def test_redis_store_preserves_keys_and_values(shared, label, url):
     cache.clear()
     assert cache.get_many([*items, "gone"], "none") == [*items.values(), "none"]
     assert pickle.loads(client.get("another's")) == {"a": 1}
+
+
+def test_redis_store_needs_a_prefix(shared, label, url):
+    with pytest.raises(dsm.UsageError, match='prefix ""'):
+        shared.cache(label, store=pytest.importorskip("redis").from_url(url))
+    with pytest.raises(dsm.UsageError, match='prefix ""'):
+        dsm.stores.Redis(url)
+    dsm.stores.Redis(url, "")["plain"] = 1
+    assert pickle.loads(pickle.dumps(dsm.stores.Redis(url, "")))["plain"] == 1
 
 
 FORKED = """

@@ -14,7 +14,7 @@ from decimal import Decimal
 
 import pytest
 from children import Child
-from processes import await_removal, eventually, run, segments_of
+from processes import await_removal, eventually, run
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
@@ -23,7 +23,7 @@ from dsm_native.cache import batches
 from dsm_native.cache.waiting import run_locked
 from dsm_native.cli import service
 from dsm_native.cluster import refusals
-from dsm_native.cluster.adapters import LINGER_S, cache_name, cluster_name, fallback_name
+from dsm_native.cluster.adapters import LINGER_S, cache_name, cluster_name
 
 django = pytest.importorskip("django.core.cache")
 
@@ -32,9 +32,8 @@ django = pytest.importorskip("django.core.cache")
 def site(name):
     """The name of a cluster that adapters keep open."""
     yield name
-    for cluster in (name, fallback_name(name)):
-        with contextlib.suppress(dsm.ClusterNotFoundError):
-            service.stop(cluster)
+    with contextlib.suppress(dsm.ClusterNotFoundError):
+        service.stop(name)
 
 
 @pytest.fixture
@@ -259,7 +258,6 @@ def test_any_location_names_a_cluster():
     assert len(names) == len(locations)
     assert all(stale_segments.NAME.fullmatch(name) and "secret" not in name for name in names)
     assert cluster_name("unique-snowflake") == "unique-snowflake"
-    assert stale_segments.NAME.fullmatch(fallback_name("n" * 63))
 
 
 def test_entries_from_before_prefixes_had_caches_are_copied_once(site, configure):
@@ -282,14 +280,13 @@ def test_entries_from_before_prefixes_had_caches_are_copied_once(site, configure
 # ---- Flask and dogpile --------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("module", ["flask", "cachelib"])
-def test_flask_applications_with_other_prefixes_have_their_own_pages(site, module):
+def test_flask_applications_with_other_prefixes_have_their_own_pages(site):
     caching, flask = pytest.importorskip("flask_caching"), pytest.importorskip("flask")
     from dsm_native.cachelib import Cache
 
     def application(prefix, text):
         app = flask.Flask(__name__)
-        config = {"CACHE_TYPE": f"dsm_native.{module}.Cache", "CACHE_OPTIONS": {"cluster": site}}
+        config = {"CACHE_TYPE": "dsm_native.flask.Cache", "CACHE_OPTIONS": {"cluster": site}}
         cache = caching.Cache(app, config=config | {"CACHE_KEY_PREFIX": prefix})
         app.get("/")(cache.cached(60)(lambda: text))
         return app.test_client().get("/").text
@@ -406,6 +403,45 @@ def test_flask_limiter_refuses_the_third_request(site, limits):
     assert [app.test_client().get("/").status_code for _ in range(3)] == [200, 200, 429]
     with pytest.raises(limits.errors.ConfigurationError):
         limits.storage.storage_from_string("dsm://localhost:6379")
+
+
+# ---- names --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("module", "create", "setting"),
+    [
+        ("django", lambda module: module.Cache("", {}), '"LOCATION": "django"'),
+        ("django", lambda module: module.Cache([], {}), '"LOCATION": "django"'),
+        ("flask", lambda module: module.Cache.factory(None, {}, [], {}), '{"cluster": "flask"}'),
+        ("cachelib", lambda module: module.Cache(), 'cluster="flask"'),
+        ("dogpile", lambda module: module.Backend({}), '{"cluster": "dogpile"}'),
+        ("channels", lambda module: module.ChannelLayer(), '{"cluster": "channels"}'),
+        ("socketio", lambda module: module.Manager(), 'cluster="socketio"'),
+        ("socketio", lambda module: module.AsyncManager(), 'cluster="socketio"'),
+    ],
+)
+def test_adapter_without_a_cluster_name_shows_the_setting(module, create, setting):
+    adapter = pytest.importorskip(f"dsm_native.{module}")
+    with pytest.raises(dsm.UsageError, match="without the name of a cluster") as raised:
+        create(adapter)
+    assert setting in str(raised.value)
+
+
+@pytest.mark.parametrize("scheme", ["dsm", "async+dsm"])
+def test_rate_limits_without_a_cluster_name_show_the_uri(scheme):
+    pytest.importorskip("dsm_native.limits")
+    import limits
+
+    with pytest.raises(limits.errors.ConfigurationError) as raised:
+        limits.storage.storage_from_string(f"{scheme}://?max_bytes=1M")
+    assert f'"{scheme}://limits"' in str(raised.value)
+
+
+def test_alias_of_another_backend_needs_no_location(configure):
+    local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "LOCATION": ""}
+    cache, _local = configure(default={}, local=local)
+    assert cache.add("page", 1)
 
 
 # ---- deploys ------------------------------------------------------------------------------------
@@ -575,33 +611,7 @@ def test_a_process_that_falls_back_to_another_region_restarts_the_linger_time(
     assert not deadline_unchanged()
 
 
-def test_workers_agree_on_a_cluster_although_the_old_one_ends_meanwhile(site, monkeypatch):
-    from dsm_native.cluster import adapters
-
-    second_has_tried, try_lock = threading.Event(), adapters._try_lock
-
-    def open_old_cluster(_name):
-        def try_lock_and_report(*arguments):
-            if not (locked := try_lock(*arguments)):
-                second_has_tried.set()
-            return locked
-
-        monkeypatch.setattr(adapters, "open_cluster", dsm.open)  # the old cluster ends
-        monkeypatch.setattr(adapters, "_try_lock", try_lock_and_report)
-        second.append(pool.submit(adapters.open_cache_of, site, "b", {}))
-        second[0].add_done_callback(lambda _: second_has_tried.set())
-        assert second_has_tried.wait(60)
-        raise dsm.LayoutError("another layout")
-
-    monkeypatch.setattr(adapters, "_CHOICE_TIMEOUT_S", 100)
-    monkeypatch.setattr(adapters, "open_cluster", open_old_cluster)
-    with ThreadPoolExecutor(1) as pool:
-        second = []
-        first = adapters.open_cache_of(site, "a", {})
-        assert first._handle.name == second[0].result()._handle.name == fallback_name(site)
-
-
-def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog):
+def test_adapters_refuse_a_cluster_of_another_layout(site):
     from dsm_native.cachelib import Cache
 
     header = (b"\0DSMCTRL" + bytes([9, 0, 0, 0, 8])).ljust(184, b"\0")
@@ -612,12 +622,11 @@ def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog)
         file.write(header.ljust(1 << 16, b"\0"))
         file.flush()
         os.rename(draft, control)
-        assert Cache(site).set("session", 1)
-        assert f"starts the empty cluster {fallback_name(site)!r}" in caplog.text
+        with pytest.raises(dsm.LayoutError):
+            Cache(site).set("session", 1)
         assert os.pread(file.fileno(), len(header), 0) == header
     os.unlink(control)  # the old workers have exited
-    succeed(f"from dsm_native.cachelib import Cache; assert Cache({site!r}).get('session') == 1")
-    assert os.path.basename(control) not in segments_of(site)
+    assert Cache(site).set("session", 1)
 
 
 def test_the_default_linger_of_a_hosts_executor_does_not_replace_a_chosen_one(site):

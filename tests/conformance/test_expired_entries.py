@@ -222,15 +222,19 @@ def test_an_expired_write_back_entry_is_still_saved(unsaved):
     assert store == {"a": 41}
 
 
-def test_no_older_value_is_used_while_the_store_refuses_an_expired_one(unsaved):
+def test_calls_raise_while_the_store_refuses_an_expired_value(unsaved):
     cache, store = unsaved
     store.is_down = True
-    for read in READS:
-        with pytest.warns(RuntimeWarning, match="not saved"):
-            assert read(cache) is None
-    for change in CHANGES:
+    others = [
+        lambda cache: cache["a"],
+        lambda cache: cache.pop("a", None),
+        lambda cache: cache.setdefault("a", 0),
+        lambda cache: cache.get_or_load("a", len),
+        lambda cache: cache.wait("a", newer_than=0, timeout=1),
+    ]
+    for call in READS + CHANGES + others:
         with pytest.raises(ConnectionError):
-            change(cache)
+            call(cache)
     store.is_down = False
     assert cache["a"] == store["a"] == 41
 

@@ -375,15 +375,13 @@ def test_idle_cache_yields_at_the_high_limit_only_to_its_own_group(throttled, na
         assert (len(pages) < 150) == bool(shared)
 
 
-@pytest.mark.parametrize(
-    ("entries", "bound", "count"), [(600, "", 0), (800, "", 1), (800, "maxsize=800", 0)]
-)
-def test_cache_without_a_bound_warns_once_at_half_of_the_limit(group, entries, bound, count):
-    group.use(0, 70)
-    group.set("memory.current", 20)
-    output, warnings = group.run(fill_cache(entries, bound))
-    assert int(output) == entries
-    assert ["'pages'" in line and "max_bytes" in line for line in warnings] == [True] * count
+@pytest.mark.parametrize(("bound", "least", "most"), [("", 150, 170), ("maxsize=300", 300, 300)])
+def test_cache_without_a_bound_takes_a_quarter_of_the_limit(group, bound, least, most):
+    group.use(0, 0)
+    group.set("memory.max", 64)
+    output, warnings = group.run(fill_cache(300, bound))
+    assert least <= int(output) <= most
+    assert not warnings
 
 
 @pytest.mark.parametrize(

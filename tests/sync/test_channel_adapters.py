@@ -119,7 +119,7 @@ def test_members_and_messages_of_an_exited_worker_are_freed(cluster):
 @pytest.mark.parametrize("settings", [{"expiry": 0}, {"capacity": 0}, {"cluster": "no/name"}])
 def test_invalid_setting_of_a_layer_is_refused(settings):
     with pytest.raises(dsm.UsageError):
-        ChannelLayer(**settings)
+        ChannelLayer(**{"cluster": "shop"} | settings)
 
 
 def emit_from_another_process(name):

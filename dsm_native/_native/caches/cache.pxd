@@ -118,7 +118,7 @@ cdef extern from "cache/write.h" nogil:
         int64_t delta
         int64_t now
         cbool unexpired
-        cbool fills, optional, needs_bound
+        cbool fills, optional, exceeds_quota
         uint64_t version
         int64_t counter
         uint32_t backlog_ms

@@ -68,8 +68,8 @@ cdef class CacheWriter(CacheReader):
                          else "invalidate", key)
         if request.backlog_ms > self._backlog_limit_ms:
             self._save_backlog(timeout, False)
-        if request.needs_bound:
-            self._warn_of_missing_bound()
+        if request.exceeds_quota:
+            self._warn_full(True)
         return 0
 
     cdef int write_value(self, object key, object value, dsm_cache_request *request,
@@ -152,10 +152,11 @@ cdef class CacheWriter(CacheReader):
             return 0
         return request.version
 
-    def _warn_full(self):
-        warnings.warn(f"cache {self.name!r} did not store a value: shared memory is full and "
-                      f"eviction cannot free enough; free other data or enlarge the store",
-                      RuntimeWarning)
+    def _warn_full(self, bint exceeds_quota=False):
+        cause = ("it exceeds a quarter of /dev/shm or of the memory limit; pass a larger max_bytes="
+                 if exceeds_quota else "shared memory is full and eviction cannot free enough; "
+                 "free other data or enlarge the store")
+        warnings.warn(f"cache {self.name!r} did not store a value: {cause}", RuntimeWarning)
 
     def put(self, key, value, *, ttl=None, if_version=None, timeout=None, consistency=None):
         """Store a value, and evict other entries if the cache or the store is full.

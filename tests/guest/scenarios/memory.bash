@@ -28,7 +28,7 @@ add_swap() {
 # The checks that hold for both versions of cgroups, with and without swap.
 check_hard_limit() {
   check "a manager starts with 70 MiB in use" MemoryMax=128M "use_manager 70 200" "size >= 10 && size < 50" "is full"
-  check "a cache without a bound warns" MemoryMax=128M "fill_cache 200 0 55" "size > 25" max_bytes
+  check "a cache without a bound takes a quarter" MemoryMax=128M "fill_cache 200 0 55" "size > 25 && size < 35"
   check "a full store refuses writes" MemoryMax=128M "add_orders 200" "size > 65 && size < 100"
   lose_memory
   check "a full store loads again" MemoryMax=128M "add_orders 0" "size == $size"
