@@ -202,9 +202,6 @@ class Cache(CacheBase, Region[Key, Value]):
             KeyNotFoundError: If the key has no value.
         """
         check_level(consistency)
-        entry = self._entry(key)
-        if entry.dirty and self._has_expired(entry) and self.get(key, NO_VALUE) is NO_VALUE:
-            raise KeyNotFoundError(key)
         value, version, _times = self._current(key)
         if value is NO_VALUE:
             raise KeyNotFoundError(key)
@@ -806,7 +803,7 @@ class Cache(CacheBase, Region[Key, Value]):
         return f"<Cache {self.name!r} of cluster {self._handle.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self._storage.warn_if_private()
+        self._storage.check_sendable()
         return reattach_cache, (self._handle.name, self.name, self._settings._asdict())
 
 

@@ -84,7 +84,7 @@ class Storage:
                 "it needs save= as well"
             )
 
-    def warn_if_private(self) -> None:
+    def check_sendable(self) -> None:
         """Raise UsageError if the receiver of a pickle would write to its own copy of the store."""
         if self._private:
             raise self._private.error("pickle")

@@ -246,7 +246,8 @@ class Data(ClusterState):
             name: The name of the cache, at most 56 bytes.
             max_bytes: The most bytes that all entries take, as a number or a string such as
                 "256M". Each entry counts as its value plus 256 bytes. Replicas are not counted.
-            maxsize: The most entries, as an alternative to `max_bytes`.
+            maxsize: The most entries, as an alternative to `max_bytes`. The caches that have
+                neither share a quarter of /dev/shm or of the memory limit.
             ttl: Seconds until a value expires. Defaults to never.
             fresh: Seconds after which one caller reloads a value while the others get the old one.
             store: A mapping as the backing store, such as `stores.SQLite(path, table)`.
