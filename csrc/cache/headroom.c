@@ -60,12 +60,14 @@ static uint64_t review(dsm_call *call, dsm_cache *cache, dsm_survey *survey,
       CREDIT_BYTES_MAX);
 }
 
-/* Keeps the quota, if it applies. Returns the bytes to compact the cache's replicas to, or 0. */
-static uint64_t apply_bound(dsm_call *call, dsm_cache *cache, const dsm_admission *put) {
+/* Keeps the quota if it applies, and then sets *credit. Returns the bytes to compact the cache's
+ * replicas to, or 0. */
+static uint64_t apply_bound(dsm_call *call, dsm_cache *cache, const dsm_admission *put,
+                            uint64_t *credit) {
   dsm_bound bound = dsm_cache_bound(call->space, cache);
   if (bound.kind != DSM_BOUND_NONE)
     return bound.kind == DSM_BOUND_BYTES ? bound.limit * cache->replicas : 0;
-  bool is_full = dsm_quota_admit(call, cache, put->hash, put->adds ? put->bytes : 0);
+  bool is_full = dsm_quota_admit(call, cache, put->hash, put->adds ? put->bytes : 0, credit);
   return is_full ? dsm_quota_bytes(cache) : 0;
 }
 
@@ -75,8 +77,7 @@ static void renew_credit(dsm_call *call, dsm_cache *cache, const dsm_admission *
   dsm_pressure *state = &cache->pressure;
   dsm_survey survey;
   uint64_t left = dsm_load_relaxed_u64(&state->until_review), credit = CREDIT_BYTES_MIN;
-  uint64_t limit = apply_bound(call, cache, put);
-  uint64_t most = dsm_quota_applies(call->space, cache) ? DSM_QUOTA_STEP_BYTES : UINT64_MAX;
+  uint64_t most = UINT64_MAX, limit = apply_bound(call, cache, put, &most);
   if (dsm_survey_arenas(call->space, &survey)) {
     left += dsm_load_relaxed_u64(&state->credit);
     left = left < bytes ? review(call, cache, &survey, put) : left - bytes;

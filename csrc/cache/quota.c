@@ -5,6 +5,8 @@
 
 #define QUOTA_SHARE 4u    /* of the file system or the memory limit */
 #define CATCH_UP_STEPS 8u /* that one put evicts beyond its own size, after others have exceeded */
+#define CREDIT_SHARE 128u /* of the unused quota */
+#define CREDIT_STEPS_MAX 16u
 
 typedef struct usage {
   uint64_t bytes;
@@ -73,13 +75,20 @@ static dsm_status make_fit(dsm_call *call, dsm_cache *cache, uint64_t keep, uint
   return DSM_OK;
 }
 
-bool dsm_quota_admit(dsm_call *call, dsm_cache *cache, uint64_t keep, uint64_t bytes) {
+bool dsm_quota_admit(dsm_call *call, dsm_cache *cache, uint64_t keep, uint64_t bytes,
+                     uint64_t *credit) {
+  uint64_t quota = dsm_quota_bytes(cache), needed = bytes * cache->replicas;
+  uint64_t unused = quota - dsm_min(quota, measure_usage(call->space).bytes + needed);
+  *credit = dsm_min(DSM_QUOTA_STEP_BYTES + unused / CREDIT_SHARE,
+                    CREDIT_STEPS_MAX * DSM_QUOTA_STEP_BYTES);
+  if (unused) return false;
   uint64_t freed = 0, most = 2 * bytes + CATCH_UP_STEPS * DSM_QUOTA_STEP_BYTES;
-  make_fit(call, cache, keep, bytes * cache->replicas, most * cache->replicas, &freed);
+  make_fit(call, cache, keep, needed, most * cache->replicas, &freed);
   return freed > 0;
 }
 
 dsm_status dsm_quota_trim(dsm_call *call, dsm_cache *cache) {
+  if (!dsm_quota_applies(call->space, cache)) return dsm_cache_trim(call, cache);
   uint64_t freed = 0, most = measure_usage(call->space).bytes; /* writers cannot prolong the call */
   dsm_status status = make_fit(call, cache, 0, 0, most, &freed);
   return status == DSM_NOT_FOUND ? DSM_OK : status;

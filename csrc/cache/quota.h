@@ -2,9 +2,10 @@
  * a quarter of the segments' file system or of the memory limit, whichever is less.
  *
  * Their usage is the weight of their evictable tickets, in all replicas. Dirty entries do not
- * count. A process compares usage and quota after every DSM_QUOTA_STEP_BYTES that it puts, and
- * evicts from the largest of these caches by its policy. Each process can therefore exceed the
- * quota by about one step, or by one value that replaces a smaller one.
+ * count. A process compares usage and quota again after it has put its *credit*, which shrinks to
+ * DSM_QUOTA_STEP_BYTES near the quota. It then evicts from the largest of these caches by that
+ * cache's policy. Each process can therefore exceed the quota by its credit, or by one value that
+ * replaces a smaller one.
  *
  * The quota is a hint of this process. Any function may be killed anywhere. The caller holds no
  * lock.
@@ -34,9 +35,11 @@ static inline bool dsm_quota_refuses(const dsm_space *space, dsm_cache *cache, u
 }
 
 /* Evicts so that an entry of `bytes` fits, but not the entry with the hash `keep`. The work is
- * proportional to `bytes`. Returns whether the caches have reached the quota. */
-bool dsm_quota_admit(dsm_call *call, dsm_cache *cache, uint64_t keep, uint64_t bytes);
-/* Evicts until the caches are within the quota, as far as it can. DSM_LOCK_TIMEOUT: call again. */
+ * proportional to `bytes`. Returns whether it has evicted. */
+bool dsm_quota_admit(dsm_call *call, dsm_cache *cache, uint64_t keep, uint64_t bytes,
+                     uint64_t *credit);
+/* Evicts until the quota holds, or the cache's own bound if it has one, as far as it can.
+ * DSM_LOCK_TIMEOUT: call again. */
 dsm_status dsm_quota_trim(dsm_call *call, dsm_cache *cache);
 
 #endif

@@ -3,7 +3,6 @@
 
 #include "../base/crash.h"
 #include "access.h"
-#include "quota.h"
 
 #define BUSY_MAX 4u                 /* victims with a busy stripe to skip before waiting for one */
 #define EVICTIONS_UNWAITED 256u     /* limit for a call that must not wait */
@@ -136,7 +135,6 @@ dsm_status dsm_cache_evict_for(dsm_call *call, dsm_cache *cache, uint64_t needed
 
 dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache) {
   uint32_t spare = 0;
-  if (dsm_quota_applies(call->space, cache)) return dsm_quota_trim(call, cache);
   if (dsm_cache_weight(call->space, cache) <= dsm_cache_bound(call->space, cache).limit)
     return DSM_OK;
   dsm_status status = dsm_cache_evict_for(call, cache, 0, 0, &spare);

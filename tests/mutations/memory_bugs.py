@@ -22,9 +22,9 @@ BUGS = (
     Bug(
         "a cache is never compacted",
         "memory",
-        "cache/compaction.c",
-        "if (bound.kind != DSM_BOUND_BYTES) return",
-        "if (bound.kind == DSM_BOUND_BYTES) return",
+        "cache/headroom.c",
+        "return bound.kind == DSM_BOUND_BYTES ?",
+        "return bound.kind != DSM_BOUND_BYTES ?",
     ),
     Bug(
         "memory decays although it is reused",

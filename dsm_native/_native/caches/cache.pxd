@@ -83,8 +83,11 @@ cdef extern from "cache/tickets.h" nogil:
     void *dsm_space_participant(const dsm_space *space, uint32_t index) noexcept
 
 
+cdef extern from "cache/quota.h" nogil:
+    dsm_status dsm_quota_trim(dsm_call *call, dsm_cache *cache) noexcept
+
+
 cdef extern from "cache/reclaim.h" nogil:
-    dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache) noexcept
     cbool dsm_cache_sweep(dsm_space *space, dsm_cache *cache, uint32_t count) noexcept
     cbool dsm_cache_sweep_wanted(const dsm_space *space, dsm_cache *cache) noexcept
     void dsm_cache_sweep_restart(const dsm_space *space, const dsm_cache *cache) noexcept

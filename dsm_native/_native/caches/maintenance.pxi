@@ -43,7 +43,7 @@ cdef class CacheMaintainer(CacheWriter):
         cdef dsm_status status
         while True:
             with nogil:
-                status = dsm_cache_trim(&timed_call.raw, &self.cache)
+                status = dsm_quota_trim(&timed_call.raw, &self.cache)
             if timed_call.done(status, self.name):
                 return
 
