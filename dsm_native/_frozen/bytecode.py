@@ -21,7 +21,11 @@ _NESTED_FLAGS = 0x10 | 0x4000000 | 0x8000000  # is nested, has a docstring, is a
 _FLAGS_MASK = 0x3FF & ~_NESTED_FLAGS  # the others come from `__future__`
 _LOADS = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
 _CELL_LOADS = {"LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
-_SHIFTED = {"LOAD_GLOBAL"} | ({"LOAD_ATTR"} if version_info >= (3, 12) else set())
+_FLAG_BITS = {  # below the index of the name, in the argument of an operation
+    "LOAD_GLOBAL": 1,
+    "LOAD_ATTR": 1 if version_info >= (3, 12) else 0,
+    "IMPORT_NAME": 2 if version_info >= (3, 15) else 0,
+}
 _NAMED = _LOADS | {"LOAD_ATTR", "LOAD_METHOD", "IMPORT_NAME", "STORE_ATTR", "STORE_NAME"}
 _NAMED |= {"STORE_GLOBAL", "DELETE_GLOBAL"}
 
@@ -56,11 +60,17 @@ def _read_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
         elif operation in hasconst:
             yield opname[operation], code.co_consts[number]
         elif (name := opname[operation]) in _NAMED:
-            yield name, code.co_names[number >> (name in _SHIFTED)]
+            yield name, code.co_names[number >> _FLAG_BITS.get(name, 0)]
         elif operation in hasfree or name in _CELL_LOADS:
             yield name, variables[number]
         else:
             yield name, number
+
+
+def _loads_other_local(operation: str, number: Any) -> bool:
+    """Return whether an operation ends by loading a local variable other than the first."""
+    is_pair = operation.count("FAST") == 2  # which has four bits for each variable
+    return "LOAD_FAST" in operation and (number & 15 if is_pair else number) != 0
 
 
 class Summary:
@@ -99,7 +109,8 @@ class Summary:
         chain: Chain = ()
         is_free = is_updated = False
         for index, (name, argument) in enumerate(instructions):
-            if name == "STORE_ATTR" and self.code.co_varnames[:1] == ("cls",):
+            is_class_write = name == "STORE_ATTR" and self.code.co_varnames[:1] == ("cls",)
+            if is_class_write and not _loads_other_local(*instructions[index - 1]):
                 self.class_writes.add(argument)
             if chain and name in ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR"):
                 chain = (*chain, argument)

@@ -1,10 +1,11 @@
 """Identifies the code that computes a stored result, for `memoize` and `open_frozen`.
 
 A fingerprint covers some functions, and by name the program's own functions, classes and constants
-that they reach. A library's definitions count by their names. A mutable object counts by its class.
-A variable that the reached code assigns does not count, since each call would change it.
+that they reach. A library's definitions count by their names. A mutable object counts by its class,
+and a callable one also by the program's functions among its attributes. A variable that the reached
+code assigns does not count, since each call would change it.
 
-The walk calls no code of the program, and imports none of its modules.
+The walk calls no code of the program, and imports only the modules behind a reached `lazy import`.
 """
 
 from __future__ import annotations
@@ -12,10 +13,12 @@ from __future__ import annotations
 import builtins
 import enum
 import functools
+import gc
 import os
 import sys
+import types
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from types import (
     BuiltinFunctionType,
@@ -35,6 +38,8 @@ from dsm_native._native.frozen.frozen import hash_bytes
 ABSENT: Any = object()
 _MUTABLE = "mutable"
 _LITERALS = {str, int, float, bool, type(None), complex, range, type(...)}
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # of Python 3.15, as is the next
+_FROZEN_DICT = getattr(builtins, "frozendict", None)
 _STANDARD_FOLDER = os.path.dirname(enum.__file__ or os.devnull) + "/"
 _LOCATIONS = {"__file__", "__name__", "__doc__", "__package__", "__module__", "__qualname__"}
 _LOCATIONS.add("__class__")  # Python 3.12 loads it for `super()`
@@ -46,6 +51,7 @@ _VALUES = {
     "ipaddress": ("IPv4Address", "IPv6Address", "IPv4Network", "IPv6Network"),
     "numpy": ("generic", "dtype"),
     "operator": ("attrgetter", "itemgetter", "methodcaller"),
+    "pandas": ("Period", "Interval"),
     "pathlib": ("PurePath",),
     "re": ("Pattern",),
     "struct": ("Struct",),
@@ -127,7 +133,7 @@ class Fingerprint:
         releases = {it: _find_release(it) for it in packages if not is_installed(it, None)}
         self._packages = {package for package, version in releases.items() if version is None}
         self._variables: set[tuple[int, str]] = set()  # by the identity of their namespace or cell
-        self._records: set[int] = set()  # the frozen dataclasses that are being described
+        self._records: set[int] = set()  # the frozen records that are being described
         while True:
             self._numbers: dict[int, int] = {}
             self._definitions: list[Any] = []
@@ -192,7 +198,7 @@ class Fingerprint:
         if issubclass(kind, functools.partial | functools.partialmethod):
             arguments = value.args, sorted(value.keywords.items())
             return "partial", self._describe(value.func), self._describe_argument(arguments)
-        if kind is BuiltinFunctionType:
+        if issubclass(kind, BuiltinFunctionType):
             is_method = not issubclass(type(owner := value.__self__), ModuleType | type(None))
             return _name_definition(value), is_method and self._describe(owner)
         return self._describe_instance(value)
@@ -220,10 +226,17 @@ class Fingerprint:
         kind, state = type(value), self._describe_state(value)
         if state is None and "__wrapped__" in (attributes := _read_attributes(value)):
             state = self._refer(attributes["__wrapped__"])  # as for `functools.cache`
+        if state is None and (callable(value) or hasattr(kind, "__get__")):
+            state = self._refer_to_own_functions(_read_attributes(value).copy().values()) or None
         if state is not None:
             return self._describe(kind), state
         self.mutables.add(id(value))
         return (self._refer(kind), _MUTABLE) if self._is_own_class(kind) else _MUTABLE
+
+    def _refer_to_own_functions(self, values: Iterable[Any]) -> list[Any]:
+        """Describe the functions that a wrapper such as `numpy.vectorize` holds."""
+        functions = (it for it in values if type(it) is FunctionType)
+        return [self._refer(it) for it in functions if self._is_own_namespace(it.__globals__)]
 
     def _describe_state(self, value: Any) -> Any:
         """Describe an immutable instance, or return None."""
@@ -235,20 +248,24 @@ class Fingerprint:
         for base in str, int, float, bytes, tuple:
             if issubclass(kind, base):
                 return self._describe_constant(vars(base)["__getnewargs__"](value))
-        if getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
-            return self._describe_record(value)
-        if kind.__name__ in ("ufunc", "method_descriptor", "wrapper_descriptor"):
-            return getattr(value, "__qualname__", value.__name__)
+        if kind is _FROZEN_DICT:
+            return self._describe_constant((*value.items(),))
+        if (names := _list_frozen_fields(kind)) is not None:
+            return self._describe_record(value, names)
+        if kind.__name__ == "ufunc":  # one of `frompyfunc` has no attribute for its function
+            return value.__name__, self._refer_to_own_functions(gc.get_referents(value))
+        if kind.__name__ in ("method_descriptor", "wrapper_descriptor"):
+            return value.__qualname__
         for package, name in map(_name_definition, kind.__mro__):
             if name in _VALUES.get(package, ()):
                 return self._describe_library_value(value, package)
         return None
 
-    def _describe_record(self, value: Any) -> Any:
+    def _describe_record(self, value: Any, names: list[str]) -> Any:
         if id(value) in self._records:
             return "cycle"
         self._records.add(id(value))
-        fields = [getattr(value, name, None) for name in value.__dataclass_fields__]
+        fields = [getattr(value, name, None) for name in names]
         description = self._describe_constant(tuple(fields))
         self._records.remove(id(value))
         return description
@@ -321,7 +338,7 @@ class Fingerprint:
         """Describe all names of a module that is used as a whole."""
         return [
             (name, description)
-            for name, value in sorted(names.copy().items())
+            for name, value in [(it, read_variable(names, it)) for it in sorted(names.copy())]
             if not name.startswith("__") and not issubclass(type(value), ModuleType)
             if (description := self._describe_name(names, name, value)) is not _MUTABLE
         ]
@@ -413,7 +430,11 @@ def _is_from_index(folder: str, version: str) -> bool:
 def read_variable(owner: Any, name: str = "") -> Any:
     """Return the value in a cell, or that of a name in a dict or a class, or else ABSENT."""
     if type(owner) is not CellType:
-        return (owner if isinstance(owner, dict) else vars(owner)).get(name, ABSENT)
+        value = (owner if isinstance(owner, dict) else vars(owner)).get(name, ABSENT)
+        if type(value) is _LAZY_IMPORT:
+            with suppress(ImportError):  # the program may never use the name
+                value = owner[name] = value.resolve()
+        return value
     try:
         return owner.cell_contents
     except ValueError:
@@ -437,6 +458,17 @@ def _list_wrapped(function: FunctionType) -> list[Any]:
         return [attributes["__wrapped__"]]
     values = map(read_variable, function.__closure__ or ())
     return [value for value in values if type(value) is FunctionType]
+
+
+def _list_frozen_fields(kind: Any) -> list[str] | None:
+    """Return the fields of a frozen class of dataclasses, pydantic or attrs, or else None."""
+    if getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
+        return [*kind.__dataclass_fields__]
+    if hasattr(kind, "__pydantic_fields__") and getattr(kind, "model_config", {}).get("frozen"):
+        return [*kind.__pydantic_fields__]
+    if getattr(getattr(kind, "__attrs_props__", None), "is_frozen", False):
+        return [field.name for field in kind.__attrs_attrs__]
+    return None
 
 
 def _list_fields(kind: type) -> list[Any]:

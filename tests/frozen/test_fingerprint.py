@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import importlib
 import itertools
 import linecache
@@ -50,6 +51,13 @@ PARTS = [
     "class @_c: n: int\n@_n = dataclasses.dataclass(@_c, frozen=True)(#)\n@ = lambda: @_n.n + $",
     "class @_c(enum.Enum): N = #\ndef @(): return @_c.N.value + $",
     "class @_c(typing.NamedTuple): n: int = #\ndef @(): return @_c().n + $",
+    "class @_c:\n    def __init__(self, f): self.f = f\n    def __call__(self): return self.f()\n"
+    "@ = @_c(lambda: # + $)",
+    "class @_d:\n    def __init__(self, f): self.f = f\n    def __get__(s, *_): return s.f()\n"
+    "class @_c: n = @_d(lambda: # + $)\n@ = lambda: @_c().n",
+    "class @_c:\n    n = #\n    def new(cls):\n        it = cls()\n        it.n = it.n + $\n"
+    "        return it\n@ = lambda: @_c.new(@_c).n",
+    "@_f = re.compile('#').sub\ndef @(): return int(@_f('', '123')) + $",
     "@_m = type(re)('settings')\n@_m.N = #\ndef @(): return @_m.N + $",
     "@_k = 0\ndef @():\n    global @_k\n    @_k += 1\n    return # + $",
     "class @_c: count = 0\ndef @():\n    @_c.count += 1\n    return # + $",
@@ -148,6 +156,38 @@ def hash_main(source):
 )  # fmt: skip
 def test_fingerprint_changes_only_with_the_meaning(old, new, is_same):
     assert (hash_main(old) == hash_main(new)) == is_same
+
+
+@pytest.mark.parametrize(
+    ("library", "source"),
+    [
+        ("numpy", "it = numpy.vectorize(lambda n: n + #)"),
+        ("numpy", "it = numpy.frompyfunc(lambda n: n + #, 1, 1)"),
+        ("pandas", "it = pandas.Period('2020-0#')"),
+        ("pydantic", "class C(pydantic.BaseModel, frozen=True): n: int\nit = C(n=#)"),
+        ("attrs", "@attrs.frozen\nclass C: n: int\nit = C(#)"),
+    ],
+)
+def test_wrapper_or_constant_of_a_library_counts(library, source):
+    pytest.importorskip(library)
+    source = f"import {library}\n{source}\ndef main(): return it"
+    first, same, other = (hash_main(source.replace("#", digit)) for digit in "112")
+    assert first == same != other
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports and frozendict")
+def test_constant_behind_a_lazy_import_counts():
+    for number in 1, 22:
+        Path("rates.py").write_text(f"N = frozendict(a={number})")
+        sys.modules.pop("rates", None)
+        program = load("lazy from rates import N\ndef main(): return [N['a']]")
+        assert dsm.open_frozen("t", build=program.main) == [number]
+
+
+def test_names_in_compiled_code_are_read_as_dis_reads_them():
+    code = compile(Path(pytest.__file__).read_text() + "\nos.path.sep.x = sys.y()", "", "exec")
+    names = [it.argval for it in dis.get_instructions(code) if it.opname in bytecode._NAMED]
+    assert [it for name, it in bytecode._read_instructions(code) if name in bytecode._NAMED] == names
 
 
 def test_fingerprint_is_the_same_under_every_hash_seed():
