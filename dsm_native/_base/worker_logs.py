@@ -38,9 +38,9 @@ _UNCONFIGURED = (logging.NOTSET, True, False, ())
 Identity = tuple[str, str]  # of a handler: its class and its destination
 # A logger's level, `propagate`, `disabled`, and the identity and level of each handler.
 Logger = tuple[int, bool, bool, tuple[tuple[Identity, int], ...]]
-# The level of `logging.disable`, the loggers by name, and loguru's settings. A checkpoint may hold
-# these, so they consist of built-in types.
-Settings = tuple[int, dict[str, Logger], Any]
+# The level of `logging.disable`, the loggers by name, those whose class a module defines, and
+# loguru's settings. A checkpoint may hold these, so they consist of built-in types.
+Settings = tuple[int, dict[str, Logger], list[str], Any]
 
 _servers: set[LogServer] = set()
 _replaced: list[Any] = []  # freeing an inherited handler would write its buffer again
@@ -77,6 +77,7 @@ def _is_same_user(connection: socket.socket) -> bool:
 def describe_logging(for_forks: bool = False) -> Settings | None:
     """Return this process's configuration, or None if no handler needs forwarded records."""
     loggers: dict[str, Logger] = {}
+    customized = []
     for name, one in {**logging.root.manager.loggerDict, "": logging.root}.items():
         if isinstance(one, logging.Logger) and name not in _UNSHARED:
             handlers = tuple(
@@ -87,9 +88,11 @@ def describe_logging(for_forks: bool = False) -> Settings | None:
             )
             if (logger := (one.level, one.propagate, one.disabled, handlers)) != _UNCONFIGURED:
                 loggers[name] = logger
+                if name and type(one).__module__ not in ("logging", "__main__"):
+                    customized.append(name)
     sinks = loguru_sinks.describe()
     is_needed = sinks or any(logger[3] for logger in loggers.values())
-    return (logging.root.manager.disable, loggers, sinks) if is_needed else None
+    return (logging.root.manager.disable, loggers, customized, sinks) if is_needed else None
 
 
 def deliver(message: bytes) -> None:
@@ -177,7 +180,11 @@ def adopt_logging(address: str, settings: Settings | None) -> None:
     """Log for the program with these settings from now on, in place of any earlier one."""
     global _address
     _address, earlier = address, _adopted.copy()
-    disabled, loggers, sinks = settings or (logging.NOTSET, {}, None)
+    disabled, loggers, customized, sinks = settings or (logging.NOTSET, {}, [], None)
+    # A library such as astropy fails at its import if its logger exists with the standard class.
+    existing = logging.root.manager.loggerDict
+    absent = {name for name in customized if not isinstance(existing.get(name), logging.Logger)}
+    loggers = {name: logger for name, logger in loggers.items() if name not in absent}
     if earlier and "" not in loggers:
         loggers = {**loggers, "": (logging.WARNING, *_UNCONFIGURED[1:])}
     for name in earlier.keys() | loggers.keys():

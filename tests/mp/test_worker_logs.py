@@ -71,6 +71,25 @@ if __name__ == "__main__":
         logging.root.handle(queue.get())
     assert read("own.log") == ["by its own handler", "by its queue"]
 """
+OWN_CLASS = """
+LIBRARY = '''
+import logging
+class Logger(logging.Logger):
+    pass
+logging.setLoggerClass(Logger)
+log = logging.getLogger("library")
+logging.setLoggerClass(logging.Logger)
+log.addHandler(logging.StreamHandler())
+def has_own_class():
+    return type(log) is Logger
+'''
+if __name__ == "__main__":
+    with open("library.py", "w") as file:
+        file.write(LIBRARY)
+    import library
+    with open_pool() as pool:
+        assert pool.apply(library.has_own_class)
+"""
 LOGURU = """
 from loguru import logger
 bound = logger.bind(job="a")
@@ -141,3 +160,8 @@ def test_nodes_follow_a_change_of_level_and_serve_nested_tasks(caplog):
             cluster.submit(lambda: dsm.current().submit(log, "nested").result()).result()
         cluster.submit(log, "hidden again").result()
     assert [one.getMessage() for one in caplog.records if one.name == "job"] == ["plain", "nested"]
+
+
+@pytest.mark.parametrize("kind", ["spawn", "nodes"])
+def test_library_creates_its_logger_with_its_own_class(run_script, kind):
+    assert run_script(OWN_CLASS, kind) == []
