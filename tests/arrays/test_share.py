@@ -178,7 +178,7 @@ def test_task_passes_a_view_on(shared, function):
 
 def test_retried_task_writes_again_and_the_memory_is_freed(cluster):
     array = dsm.zeros(OWN_FILE)
-    cluster.submit(calls.add_and_crash_once, array).result(TIMEOUT_S)
+    cluster.executor(retries=1).submit(calls.add_and_crash_once, array).result(TIMEOUT_S)
     assert (array == 2).all()
     path = array.base.file.path
     assert count_uses(path, os.getpid()) == 2

@@ -256,7 +256,10 @@ def is_locked(path):
 
 
 @pytest.mark.parametrize("path", ["table.frozen", "data/table.db"])
-def test_reading_the_sources_keeps_the_locks_of_the_program(path):
+def test_reading_the_sources_keeps_the_locks_of_the_program(path, monkeypatch):
+    monkeypatch.setattr(locked_files, "_retained", {})
+    # With other threads, such as the test runner's, a database stays open without a lock too.
+    monkeypatch.setattr(locked_files, "_thread", types.SimpleNamespace(_count=lambda: 0))
     with closing(sqlite3.connect("data/app.db")) as database, open("data/pid", "w") as other:
         database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE rows(n)")
         fcntl.lockf(other, fcntl.LOCK_EX)

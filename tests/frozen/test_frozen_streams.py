@@ -137,7 +137,7 @@ def test_stream_is_an_option_of_the_build_and_progress_is_not(path, capsys):
 
     assert (open_as(None, False), capsys.readouterr().err) == ([(1, 2)] * 3, "")
     assert open_as(dict, True) == {1: 2}
-    assert "] 3/3 items" in capsys.readouterr().err
+    assert "| 3/3 [" in capsys.readouterr().err
     assert (open_as(dict, steps.append), steps) == ({1: 2}, [])
     assert (open_as(set, steps.append), steps) == ({(1, 2)}, [1, 1, 1])
 

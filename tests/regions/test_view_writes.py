@@ -67,7 +67,7 @@ def test_views_of_one_version_have_one_mapping_until_the_cluster_closes(name):
 
 def test_writes_to_dropped_views_do_not_accumulate(name):
     with dsm.open(name, replication_factor=1) as cluster:
-        keys = range(6)
+        keys = range(8)  # enough for two checks of the private memory
         cluster.default.put_many(dict.fromkeys(keys, np.zeros(4 * MIB, "u1")))
         ballast = []
         for key in keys:
