@@ -17,7 +17,7 @@ from dsm_native._native.core cimport (
     dsm_nodes_private, dsm_os_private_close, dsm_read, dsm_read_unpin, dsm_read_value, dsm_status,
     uint8_t, uint64_t,
 )
-from dsm_native._native.free_threading cimport dict_item
+from dsm_native._native.free_threading cimport HAS_GIL, dict_item
 from libc.stdlib cimport free
 from libc.string cimport memcmp, memcpy
 from posix.stdlib cimport posix_memalign
@@ -48,7 +48,7 @@ cdef enum:
     MAP_ATTEMPTS = 1000  # while another thread updates the segments
     MAP_PAUSE_US = 100
     RECENT_COST_MAX = 1 << 24  # the bytes of copies, and a share of those of mappings
-    MAPPING_COST_MIN = 4096
+    MAPPING_COST_MIN = 1024  # so that half of MAPPINGS_MAX are retained
     MAPPING_COST_DIVISOR = 4096
     UNCHECKED_BYTES = 1 << 24  # that are mapped between two checks of the private memory
     GROWTH_BYTES_MAX = 1 << 26  # of that memory, which may consist of writes to unused mappings
@@ -56,6 +56,7 @@ cdef enum:
 cdef uint64_t PAGE_BYTES = sysconf(_SC_PAGESIZE)
 cdef dict mappings = {}  # the length of each, by its address
 cdef dict recent = {}  # the memory of the latest view, by the hash of its key
+cdef PrivateBuffer latest = None  # of the entries of `recent`, but only with the GIL
 cdef dict epochs = {}  # of the node table for the entries of `recent`, by cluster
 cdef object used = WeakValueDictionary()  # as `recent`, but with every mapping that a view retains
 cdef uint64_t recent_cost = 0, unchecked_bytes = 0, least_private_bytes = 0
@@ -78,11 +79,16 @@ cdef class PinnedBuffer:
 
     cdef int isolate(self) except -1:
         # Moves the bytes to memory whose writes reach no other process. Call it before any export.
+        global latest
         cdef Origin origin = find_origin(self)
-        key = origin.key_hash >> 4
-        own = <PrivateBuffer>dict_item(<PyObject *>recent, key)
+        own = latest
         if own is None or memcmp(&own.origin, &origin, sizeof(Origin)):
-            own = open_view_memory(key, &origin)
+            key = origin.key_hash >> 4
+            own = <PrivateBuffer>dict_item(<PyObject *>recent, key)
+            if own is None or memcmp(&own.origin, &origin, sizeof(Origin)):
+                own = open_view_memory(key, &origin)
+            if HAS_GIL:
+                latest = own
         self.own, self.start = own, own.start
         return 0
 
@@ -205,8 +211,10 @@ cdef bint is_memory_scarce(uint64_t mapped_bytes) except -1:
 cdef void release_recent_views() noexcept:
     # Frees the memory that no view uses. A mapping would keep the segment of a closed cluster
     # or of a removed node.
-    global recent_cost
+    global latest, recent_cost
     recent_cost = 0
+    if HAS_GIL:
+        latest = None
     recent.clear()
     epochs.clear()
 
