@@ -108,10 +108,15 @@ class Array(ArrayOperators, ArrayCore):
     attaches to the cluster when it is unpickled.
     """
 
+    _lends_blocks = False  # whether the program may have a writable view from `writing`
+
     # ---- memory ----------------------------------------------------------------------------------
 
     def _remember(self, mapping: ArrayMap) -> tuple[ArrayMap, np.ndarray[Any, Any]]:
-        self._opened = (mapping, _elements_of(mapping))
+        elements = _elements_of(mapping)
+        if self._lends_blocks:
+            watch_named(elements, self.name)
+        self._opened = (mapping, elements)
         return self._opened
 
     def _find(self) -> tuple[ArrayMap, np.ndarray[Any, Any]] | None:
@@ -302,6 +307,10 @@ class Array(ArrayOperators, ArrayCore):
             StoreFullError: If there is no memory for the undo image. Nothing was changed.
             TornWriteError: If a tile is torn.
         """
+        if not self._lends_blocks:
+            self._lends_blocks = True
+            if (opened := self._opened) is not None:
+                watch_named(opened[1], self.name)
         return Writing(self, index, timeout)
 
     def reading(self, index: Any = ..., *, timeout: Duration | None = None) -> Reading:
@@ -386,7 +395,7 @@ class Array(ArrayOperators, ArrayCore):
         while True:
             mapping = self._mapping()
             rows, within = split_index(index, mapping.shape, -mapping.fortran)
-            with self.writing(rows) as block:
+            with Writing(self, rows, None) as block:
                 if mapping.current:
                     block[within] = values
                     return
@@ -398,7 +407,7 @@ class Array(ArrayOperators, ArrayCore):
 
     def fill(self, value: Any) -> None:
         """Set all elements to `value` in one write block."""
-        with self.writing() as block:
+        with Writing(self, ..., None) as block:
             block[...] = value
 
     def copy_from(self, source: Any, index: Any = ...) -> None:
@@ -414,7 +423,7 @@ class Array(ArrayOperators, ArrayCore):
         import numpy as np
 
         values = np.asarray(source)
-        with self.writing(index) as block:
+        with Writing(self, index, None) as block:
             if block.nbytes < PAGE_COPY_BYTES_MIN:
                 block[...] = values
             else:

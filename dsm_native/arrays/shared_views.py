@@ -288,13 +288,20 @@ def extend_process_start() -> None:
 
 
 def _dump_process(dump: Any, value: Any, file: Any, protocol: int | None = None) -> None:
+    if (pickler := create_process_pickler(file, protocol)) is None:
+        dump(value, file, protocol)
+    else:
+        pickler.dump(value)
+
+
+def create_process_pickler(file: Any, protocol: int | None = None) -> Any:
+    """Return the pickler for a process that is starting, or None if the standard one suffices."""
     from multiprocessing import context
 
     if not are_present() or (popen := context.get_spawning_popen()) is None:
-        dump(value, file, protocol)
-        return
+        return None
     reduce = partial(reduce_for_child, Inheritance(popen))
-    upstream.create_forking_pickler(file, protocol, reduce, check_buffer).dump(value)
+    return upstream.create_forking_pickler(file, protocol, reduce, check_buffer)
 
 
 def reduce_for_child(inheritance: Inheritance, part: Any) -> Any:

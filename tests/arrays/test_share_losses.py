@@ -191,6 +191,16 @@ def test_task_gets_the_raw_memory_of_a_named_array_read_only(create, length, nod
                 call(calls.add, [raw])
 
 
+@pytest.mark.parametrize("create", [cluster_pool, mp.Pool])
+def test_task_gets_a_write_block_read_only(create, nodeless):
+    array = nodeless.array("named", 2)
+    with create(1) as pool:
+        for length in 2, 100_000:
+            array.resize(length)
+            with array.writing() as block, pytest.raises(ValueError, match="read-only"):
+                pool.apply(calls.add, [block])
+
+
 def test_standard_pool_gets_read_only_copies():
     grid, records = dsm.zeros((3, 10_000)), dsm.zeros(2, [("x", "i4")])
     with multiprocessing.get_context("fork").Pool(1) as pool:

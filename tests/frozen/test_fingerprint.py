@@ -187,7 +187,9 @@ def test_constant_behind_a_lazy_import_counts():
 def test_names_in_compiled_code_are_read_as_dis_reads_them():
     code = compile(Path(pytest.__file__).read_text() + "\nos.path.sep.x = sys.y()", "", "exec")
     names = [it.argval for it in dis.get_instructions(code) if it.opname in bytecode._NAMED]
-    assert [it for name, it in bytecode._read_instructions(code) if name in bytecode._NAMED] == names
+    assert [
+        it for name, it in bytecode._read_instructions(code) if name in bytecode._NAMED
+    ] == names
 
 
 def test_fingerprint_is_the_same_under_every_hash_seed():
