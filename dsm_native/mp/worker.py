@@ -121,7 +121,8 @@ class _WithGeneratorsByName:
         self._value = value
 
     def __reduce__(self) -> tuple[Any, ...]:
-        pickler: Any = ForkingPickler(file := io.BytesIO())
+        file, views = io.BytesIO(), sys.modules.get("dsm_native.arrays.shared_views")
+        pickler: Any = (views and views.create_process_pickler(file)) or ForkingPickler(file)
         pickler.dispatch_table.update(generator_reducers())
         pickler.dump(self._value)
         return ForkingPickler.loads, (file.getvalue(),)

@@ -201,6 +201,13 @@ def test_task_gets_a_write_block_read_only(create, nodeless):
                 pool.apply(calls.add, [block])
 
 
+def test_spawned_initializer_writes_to_a_shared_array_although_scipy_is_imported(monkeypatch):
+    monkeypatch.setitem(sys.modules, "scipy.stats", sys.modules.get("scipy.stats", sys))
+    with mp.get_context("spawn").Pool(1, calls.add, [array := dsm.zeros(3)]) as pool:
+        pool.apply(int)
+    assert array.all()
+
+
 def test_standard_pool_gets_read_only_copies():
     grid, records = dsm.zeros((3, 10_000)), dsm.zeros(2, [("x", "i4")])
     with multiprocessing.get_context("fork").Pool(1) as pool:
