@@ -154,6 +154,22 @@ class Fingerprint:
         name = str(name)
         return name.partition(".")[0] in self._packages or not is_installed(name, path)
 
+    def covers_only(self, function: Any) -> bool:
+        """Return whether no definition or constant of the program counts outside a function."""
+        return (
+            self.functions == [function] * (type(function) is FunctionType)
+            and all(type(it) is FunctionType for it in self._definitions)
+            and not any(type(by) is not CellType and self._is_data(it) for by, _, it in self.reads)
+            and not self.late_files
+        )
+
+    def _is_data(self, value: Any) -> bool:
+        """Return whether a variable counts by more than the name of a definition."""
+        if type(value) is BuiltinFunctionType:
+            return not issubclass(type(value.__self__), ModuleType | type(None))
+        is_definition = issubclass(type(value), type | FunctionType | ModuleType)
+        return not (is_definition or value is ABSENT or id(value) in self.mutables)
+
     def _is_own_namespace(self, names: dict[str, Any]) -> bool:
         path = names.get("__file__")
         if path is None and "__path__" in names:  # a namespace package
