@@ -162,10 +162,9 @@ class ReplicaBehindError(DSMError, TimeoutError):
         self.records = records
 
     def __setstate__(self, state: dict[str, Any] | None) -> None:
-        fields = dict(state or {})
-        if "seat" in fields:  # the name of `replica` in stored pickles
-            fields["replica"] = fields.pop("seat")
-        super().__setstate__(fields)
+        super().__setstate__(state)
+        if "seat" in vars(self):  # the name of `replica` in stored pickles
+            self.replica = vars(self).pop("seat")
 
 
 class UnreachableError(DSMError, ConnectionError):
