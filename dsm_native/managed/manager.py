@@ -7,6 +7,7 @@ All processes access them directly and concurrently. A killed process loses no c
 from __future__ import annotations
 
 import contextlib
+import inspect
 import operator
 import os
 import secrets
@@ -65,6 +66,10 @@ class _WithoutCluster(type):
             if cls is Manager and (args, kwargs) in _NO_CLUSTER:
                 return hooks.resolve("manager")()
             return super().__call__(*args, **kwargs)
+
+        @property
+        def __signature__(cls) -> inspect.Signature:  # otherwise that of `__call__`
+            return inspect.signature(cls.__init__.__get__(cls))
 
 
 class Manager(metaclass=_WithoutCluster):

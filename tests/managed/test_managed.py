@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 import multiprocessing
 import os
 import queue
@@ -511,3 +512,4 @@ def test_manager_without_a_cluster_is_that_of_mp(arguments):
     with dsm.Manager(**arguments) as manager:
         assert type(manager) is dsm.mp.manager.Manager
         assert manager.list([1])[:] == [1]
+    assert [*inspect.signature(dsm.Manager).parameters] == ["cluster"]
