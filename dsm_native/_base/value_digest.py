@@ -11,6 +11,7 @@ from typing import Any
 
 _BUILT_IN = {str, int, float, bool, bytes, type(None), tuple, list, dict}
 CACHED = type(functools.cache(abs))
+_IMMUTABLE_TYPE = 1 << 8
 _FROZEN_MODULE = "dsm_native._native.frozen.frozen"
 
 
@@ -48,6 +49,8 @@ class ByValue(pickle.Pickler):
             return (value.copy(),)  # the pickle of a frozen container has a random seed
         if kind.__module__ in ("torch", "torch.nn.parameter") and _is_dense_tensor(value):
             return _describe_tensor(value)  # its pickle holds its address
+        if isinstance(value, type) and value.__flags__ & _IMMUTABLE_TYPE:  # it has no Python code
+            return None
         if kind is FunctionType or kind is CACHED or isinstance(value, type):
             self.definitions[value] = None
             return self.identify(value)

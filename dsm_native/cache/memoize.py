@@ -19,13 +19,13 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from posix import urandom
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
 from dsm_native._base.value_digest import CACHED, ByValue, digest_value, name_definition
-from dsm_native._frozen.bytecode import hash_text, summarize
+from dsm_native._frozen.bytecode import summarize
 from dsm_native._frozen.fingerprint import ABSENT, Fingerprint
 from dsm_native._native.caches.cache import Bindings, Calls, Omitted, Parameters, call_key
 from dsm_native._native.parsing import Count, Duration, Size
@@ -113,8 +113,26 @@ class _ByClosure(ByValue):
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # an empty cell
                 bound.append(cell.cell_contents)
-        code = summarize(value.__code__).digest if value.__name__ == "<lambda>" else None
-        return name_definition(value), code, bound
+        return self.describe(value, bound)
+
+    def describe(self, function: FunctionType, bound: list[Any]) -> Any:
+        code = summarize(function.__code__).digest if function.__name__ == "<lambda>" else None
+        return name_definition(function), code, bound
+
+
+class _ByOwnCode(_ByClosure):
+    """Gives the variant in the stored keys of releases before 0.9.0, so it must never change."""
+
+    def persistent_id(self, value: Any) -> Any:
+        if isinstance(value, CodeType):
+            return value.co_code, value.co_consts, value.co_names
+        return super().persistent_id(value)
+
+    def identify(self, definition: Any) -> None:
+        return None
+
+    def describe(self, function: FunctionType, bound: list[Any]) -> Any:
+        return name_definition(function), [function.__code__, *bound]
 
 
 def _key(
@@ -200,15 +218,22 @@ class _Keys:
         has_code = subject.version is None
         code = Fingerprint(subject.function, subject.key) if has_code else Fingerprint()
         self.bindings = _watch(code)
-        self.prefix = self._create_prefix(subject.version, has_code and code.digest)
-        self.is_recorded = record_variant(cache, *self.prefix.rsplit("@", 1))
+        variant = self._create_variant(subject.version, has_code and code.digest)
+        recorded = self._record(variant, partial(subject.find_earlier_variant, code))
+        self.prefix = recorded or _identity(subject.function, variant)
+        self.is_recorded = recorded is not None
         self.is_bound = False  # whether the native path uses these keys
         # With the functions and classes among the arguments: the prefix, and their bindings.
         self._extended: dict[tuple[Any, ...], tuple[str | None, Bindings | None]] = {}
 
-    def _create_prefix(self, *parts: object) -> str:
-        variant = hash_text(ascii((self._subject.closure, *parts)))
-        return _identity(self._subject.function, f"{variant:016x}")
+    def _create_variant(self, *parts: object) -> str:
+        return digest_value(ascii((self._subject.closure, *parts)), {})
+
+    def _record(self, variant: str, *find_earlier: Callable[[], str | None]) -> str | None:
+        """Return the start of a variant's keys, or None if the store is full."""
+        function = self._subject.function
+        recorded = record_variant(self.cache, name_definition(function), variant, *find_earlier)
+        return recorded and _identity(function, recorded)
 
     def find(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> str | None:
         """Return the key of a call, or None if the cluster has no space to record its variant."""
@@ -232,8 +257,8 @@ class _Keys:
     def _extend(self, definitions: tuple[Any, ...]) -> str | None:
         package = str(self._subject.function.__module__).partition(".")[0]
         codes = [Fingerprint(it, package=package) for it in definitions]
-        prefix = self._create_prefix(self.prefix, sorted(it.digest for it in codes))
-        if not record_variant(self.cache, *prefix.rsplit("@", 1)):
+        prefix = self._record(self._create_variant(self.prefix, sorted(it.digest for it in codes)))
+        if prefix is None:
             return None
         if len(self._extended) >= _DEFINITIONS_MAX:
             self._extended.clear()
@@ -269,19 +294,29 @@ class _Subject:
         if keys and keys.cache is cache and keys.is_recorded and keys.bindings.are_current():
             return keys
         # This waits for the first call, because the closure may be set after the `def`.
-        self.closure = self.closure or self._read_closure()
+        self.closure = self.closure or self._digest(_ByClosure) or self.unique
         keys = self.keys = _Keys(self, cache)
         return keys
 
-    def _read_closure(self) -> str:
+    def find_earlier_variant(self, code: Fingerprint) -> str | None:
+        """Return the variant of earlier releases, if it covers all that the fingerprint does."""
+        if self.version is not None or not code.covers_only(self.function):
+            return None
+        with contextlib.suppress(TypeError):  # some built-in functions have no signature
+            parameters = inspect.getfullargspec(self.function)
+            if parameters.varargs and parameters.kwonlyargs:  # their places in a key have changed
+                return None
+        return self._digest(_ByOwnCode)
+
+    def _digest(self, by: type[_ByClosure]) -> str | None:
         """Functions of one `def` differ in their closures and defaults, and methods in objects."""
         plain = inspect.unwrap(
             self.function, stop=lambda it: inspect.isfunction(it) or inspect.ismethod(it)
         )
         try:
-            return digest_value(plain, {}, _ByClosure)
+            return digest_value(plain, {}, by)
         except Exception:  # so only the copies of this function share its results
-            return self.unique
+            return None
 
 
 class Memoized(Protocol[P, R_co]):

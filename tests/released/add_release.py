@@ -41,6 +41,7 @@ def add_release(name: str) -> None:
             outside.run_script(scripts / "data_directory.py", folder / "data")
         run("frozen_files.py", folder / "frozen")
         run("saved_objects.py", folder / "objects")
+        run("memoized_results.py", folder / "memoized")
         run("saved_tasks.py", folder / "tasks")
         shutil.copytree(folder, target)
     print(f"added {target}")

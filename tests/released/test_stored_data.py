@@ -10,6 +10,7 @@ from pathlib import Path
 
 import data_directory
 import frozen_files
+import memoized_results
 import pytest
 import saved_objects
 import saved_tasks
@@ -76,6 +77,11 @@ def test_saved_tasks_of_a_script_resume(path, tmp_path):
     if path and not saved_tasks.can_run(path):
         pytest.skip("the tasks hold the bytecode of another Python version")
     check_in_new_process(saved_tasks, path, tmp_path / "data")
+
+
+@pytest.mark.parametrize("path", [None, *HERE.glob("*/memoized")], ids=name_release)
+def test_memoized_results_serve_unless_they_may_be_stale(path, tmp_path):
+    check_in_new_process(memoized_results, path, tmp_path / "data")
 
 
 def test_frozen_files_of_this_version_and_each_release(tmp_path):
