@@ -462,10 +462,12 @@ def watch_logging() -> Callable[[], bool]:
     if levels is None:
         return lambda: True
     token, root = levels.setdefault("dsm_native", token), logging.root
-    sizes, sinks = (count, len(handlers), len(root.handlers)), core and core.handlers
+    handler_count, root_count, sinks = len(handlers), len(root.handlers), core and core.handlers
     return lambda: (
         levels.get("dsm_native") is not token
-        or sizes != (len(modules), len(handlers), len(root.handlers))
+        or len(modules) != count
+        or len(handlers) != handler_count
+        or len(root.handlers) != root_count
         or (core is not None and core.handlers is not sinks)
     )
 

@@ -39,6 +39,7 @@ from dsm_native._native.arrays.files import (
     OwnedDescriptor,
     find_address,
     has_written_pages,
+    open_memfd,
     read_available_bytes,
 )
 from dsm_native._native.data_limit import CEILING_MARK
@@ -64,7 +65,6 @@ SINGLE_EXTENTS, EXTENTS_STEP = 4096, 1024
 RELEASE_S = 2.0  # for idle workers to unmap the extents that their creator has dropped
 _UNCHECKED_BYTES = 1 << 18  # that may be allocated without reading the available memory
 _PAUSE_FACTOR = 20  # retries to free extents are this many times their duration apart
-_MFD_CLOEXEC = 1
 
 files: dict[str, weakref.ref[MemoryFile]] = {}  # by path
 mapped: dict[tuple[str, int], weakref.ref[Extent]] = {}  # by path and index
@@ -360,13 +360,8 @@ def _free_pending() -> None:
 
 
 def create_memfd(name: str) -> int:
-    """Call the C library, because the `os` of some conda builds lacks this function."""
-    import ctypes
-
-    number: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
-    if number < 0:
-        raise OSError(code := ctypes.get_errno(), f"memfd_create failed: {os.strerror(code)}")
-    return move_above_streams(number)
+    """Return the descriptor of a new memory file, which is not that of a closed stream."""
+    return move_above_streams(open_memfd(name))
 
 
 def _count_extents(extent_bytes: int) -> int:

@@ -63,8 +63,10 @@ class Observer(NodeStatus):
 
     def no_node_left(self) -> bool:
         """Whether no node has had a process for longer than a node takes to start."""
+        if self._alive:
+            return False
         late = time.monotonic() - self._seen_at > START_TIMEOUT_S
-        return not self._alive and (late or bool(self._failure) or not self._replaces)
+        return late or bool(self._failure) or not self._replaces
 
     def retired(self) -> list[int]:
         """Return the nodes that will not be restarted. An observer knows of none."""

@@ -12,7 +12,9 @@ import os
 from collections.abc import Callable
 
 from dsm_native._base.stacks import describe_final_stack
+from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native import steady_time as time
+from dsm_native._native.arrays.files import open_memfd
 from dsm_native._native.tasks.stack_report import STACK_REPORT_BYTES, StackReport
 from dsm_native.nodes.launch import PACKAGE_PARENT
 
@@ -26,8 +28,8 @@ _OUTER_FILES = [
 
 def create_report() -> StackReport | None:
     """In a worker, create the report that `WorkerStack` finds. Its `watch` starts to fill it."""
-    with contextlib.suppress(OSError, AttributeError):  # a sandbox or the build has no such files
-        descriptor = os.memfd_create(_NAME)
+    with contextlib.suppress(OSError):  # a sandbox has no such files
+        descriptor = move_above_streams(open_memfd(_NAME))
         os.ftruncate(descriptor, STACK_REPORT_BYTES)
         return StackReport(mmap.mmap(descriptor, STACK_REPORT_BYTES))
     return None

@@ -120,7 +120,8 @@ class Watch:
         self.newest = 0
         self.defaults = Defaults()
         self._state = SubmitterState()
-        self._seen: tuple[int, int, object] | None = None
+        self._renewed = self._opened = -1
+        self._submitter: object = None
         self._shell: Any = None
         self._cell = 0
 
@@ -130,7 +131,9 @@ class Watch:
             function > self.newest
             or not self._state.is_current()
             or self.defaults.is_outdated()
-            or self._seen != (script.renewed, attached.opened, preparation.submitter)
+            or self._renewed != script.renewed
+            or self._opened != attached.opened
+            or self._submitter is not preparation.submitter
             or (self._shell is not None and self._shell.execution_count != self._cell)
         )
 
@@ -143,6 +146,7 @@ class Watch:
             self.encoded, self._current = self._encode(current), current
         self._shell = find_autoreloading_shell()
         self._cell = self._shell and self._shell.execution_count
-        self._state, self._seen = state, (renewed, opened, current.environment.submitter)
+        self._submitter = current.environment.submitter
+        self._state, self._renewed, self._opened = state, renewed, opened
         self.newest = max(self.newest, function)
         return is_changed

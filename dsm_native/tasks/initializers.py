@@ -10,12 +10,10 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 
-from dsm_native.exceptions import InitializerError
+from dsm_native import exceptions  # naming InitializerError imports concurrent.futures
 
-LIMIT_S, LIMIT_FACTOR = (
-    10.0,
-    10,
-)  # for a repetition: seconds, plus a multiple of the first run
+# A repetition gets these seconds, plus a multiple of the first run.
+LIMIT_S, LIMIT_FACTOR = 10.0, 10
 
 
 class _OverdueError(BaseException):
@@ -36,7 +34,7 @@ def repeat_initializer(run: Callable[[], object], first_s: float) -> None:
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
     except (Exception, SystemExit, _OverdueError) as error:
-        raise InitializerError(
+        raise exceptions.InitializerError(
             "cannot run the nested task: it needs a process of its own, for its task_timeout or "
             f"its directory and variables, and an initializer has failed there ({error!r}); make "
             "the initializer repeatable"

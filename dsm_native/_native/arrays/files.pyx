@@ -7,8 +7,9 @@
 cimport cython
 from cpython.buffer cimport PyBUF_STRIDES, PyBuffer_Release, PyObject_GetBuffer
 from cpython.exc cimport PyErr_SetFromErrno
+from libc.errno cimport errno
 from libc.stdint cimport uint64_t
-from libc.string cimport memset
+from libc.string cimport memset, strerror
 from posix.fcntl cimport F_RDLCK, F_UNLCK, F_WRLCK, O_CLOEXEC, O_RDONLY, fcntl, flock, open
 from posix.stat cimport fstat, struct_stat
 from posix.unistd cimport _SC_PAGESIZE, close, pread, pwrite, sysconf
@@ -54,6 +55,12 @@ cdef extern from "<sys/prctl.h>":
     enum:
         PR_GET_DUMPABLE
     int prctl(int option, ...)
+
+
+cdef extern from "<sys/mman.h>":
+    enum:
+        MFD_CLOEXEC
+    int memfd_create(const char *name, unsigned int flags)
 
 
 cdef extern from "<sys/vfs.h>" nogil:
@@ -237,6 +244,16 @@ cpdef uint64_t read_file_system_type(str path, object device) except? 0:
             return 0
         known = file_system_types[device] = <uint64_t>result.f_type & <uint64_t>0xFFFFFFFFU
     return known
+
+
+def open_memfd(str name not None):
+    """Return the descriptor of a new memory file. The `os` of some conda builds cannot do this."""
+    cdef bytes encoded = name.encode()
+    cdef int number = memfd_create(encoded, MFD_CLOEXEC)
+    cdef int code = errno
+    if number < 0:
+        raise OSError(code, f"memfd_create failed: {strerror(code).decode(errors='replace')}")
+    return number
 
 
 def is_on_nfs(str path not None, device):

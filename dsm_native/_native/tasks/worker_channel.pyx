@@ -106,13 +106,17 @@ cdef class Function(Noted):
         self.list_in(known)  # last, because other threads then find it
 
 
+cdef dict modules = sys.modules
+count_writes(modules)
+
+
 cpdef object find_last_import():
     """Return an object that each import and each reload replaces, without running any code.
 
     Both give their module a new `__spec__`, and move it to the end of `sys.modules`.
     """
     try:
-        module = next(reversed(sys.modules.values()))
+        module = next(reversed(modules.values()))
     except RuntimeError:  # another thread is importing, and there is no GIL
         return object()
     return (<dict>PyModule_GetDict(module)).get("__spec__") if PyModule_Check(module) else module
@@ -124,14 +128,19 @@ cdef class SubmitterState(ProcessState):
 
     cdef list path
     cdef object last_import
+    cdef uint64_t modules_version  # when `last_import` was last the latest
 
     def __cinit__(self):
         self.path, self.last_import = list(sys.path), find_last_import()
 
     cpdef bint is_current(self) except -1:
         """Return whether this process still has this state."""
-        return (ProcessState.is_current(self) and self.last_import is find_last_import()
-                and self.path == sys.path)
+        cdef uint64_t version = read_version(modules)
+        if not version or version != self.modules_version:
+            if self.last_import is not find_last_import():
+                return False
+            self.modules_version = version
+        return ProcessState.is_current(self) and self.path == sys.path
 
 
 cdef class Outcome:
