@@ -80,11 +80,11 @@ SYMBOLS = {
     "multiprocessing.resource_sharer:_resource_sharer": "A worker's unread tensors are unlimited.",
     "multiprocessing.resource_sharer:_resource_sharer._key": "Its unread tensors are unlimited.",
     "multiprocessing.resource_sharer:_resource_sharer._cache": "Unsent results leak descriptors.",
-    "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "Mapped arrays are copied.",
+    "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "max_nbytes has no effect.",
     "joblib._memmapping_reducer:TemporaryResourcesManager._clean_temporary_resources": (
-        "Mapped arrays are copied."
+        "max_nbytes has no effect."
     ),
-    "joblib._memmapping_reducer:has_shareable_memory": "Mapped arrays are copied.",
+    "joblib._memmapping_reducer:has_shareable_memory": "max_nbytes has no effect.",
     "gevent._hub_local:get_hub_if_exists": "A wait blocks the other greenlets of its thread.",
     "numpy.ma:MaskedArray()._fill_value": "A masked array is stored with an explicit fill value.",
     "ray.experimental.internal_kv:_internal_kv_put": "Hosts free broadcasts with the Ray job.",

@@ -27,8 +27,8 @@ def refuse_writable_file(value: Any) -> None:
 
 
 def refuse_temporary_file(value: Any) -> None:
-    """Raise TypeError for the part of a `NamedTemporaryFile` that deletes it when it is freed."""
-    if type(value).__name__ == "_TemporaryFileCloser":
+    """Raise TypeError for a `NamedTemporaryFile`, and for its part that deletes the file."""
+    if type(value).__name__ in ("_TemporaryFileWrapper", "_TemporaryFileCloser"):
         raise TypeError(
             "cannot pickle a NamedTemporaryFile, because its copy would delete the file; "
             "pass its name"

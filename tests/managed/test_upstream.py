@@ -209,11 +209,12 @@ def test_a_shared_tensor_is_refused_if_pytorch_lacks_its_symbols(monkeypatch):
         tensors.reduce_shared_tensor(Tensor())
 
 
-def test_joblib_copies_a_mapped_array_if_it_lacks_its_symbols(monkeypatch, tmp_path):
+def test_joblib_without_its_symbols_maps_a_memmap_and_copies_other_arrays(monkeypatch, tmp_path):
     pytest.importorskip("joblib")
     from dsm_native.joblib_backend import Memmaps
 
     array = np.memmap(tmp_path / "array", "u1", "w+", shape=4)
-    assert Memmaps({})._reduce(array) is not None
     monkeypatch.delattr("joblib._memmapping_reducer.has_shareable_memory")
-    assert Memmaps({})._reduce(array) is None
+    memmaps = Memmaps({"max_nbytes": 1, "mmap_mode": "r"})
+    assert memmaps._reduce(array) is not None
+    assert memmaps._reduce(np.zeros(4)) is None

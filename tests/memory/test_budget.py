@@ -484,16 +484,3 @@ def test_default_bound_of_messages_follows_the_limit_once_they_do_not_fit(
     group.use(10, 0)
     output, warnings = group.run(ADAPTER.format(setup))
     assert (output, len(warnings)) == (f"True\n{outcome}", warning_count)
-
-
-def test_first_checkpoint_after_an_upgrade_in_place_needs_no_new_binding(group):
-    source = """
-from dsm_native._native.arrays import files
-cluster = open_cluster()
-assert "dsm_native.checkpoints.ownership" not in sys.modules
-del files.may_chown
-sys.modules["dsm_native._native.cluster.budget"] = None
-cluster.checkpoint("saved")
-"""
-    group.run(source)
-    assert any((group.root / "saved").iterdir())

@@ -99,7 +99,7 @@ def test_result_that_does_not_fit_becomes_an_error(small, tmp_path, kind):
 
 @pytest.mark.parametrize("kind", ["detached", "actor"])
 def test_calls_that_fill_the_store_all_run_after_a_kill(small, tmp_path, kind):
-    submit, accepted = open_submit(small, kind), []
+    submit, accepted = open_submit(small, kind, retries=1), []
     with blocked(submit, tmp_path):
         with contextlib.suppress(dsm.StoreFullError):
             while True:

@@ -120,6 +120,16 @@ def test_initializer_keeps_its_variables_and_directory_within_its_program(single
         assert nested.result()
 
 
+def test_each_write_to_a_variable_reaches_the_next_task(single, monkeypatch):
+    for value in "a", "a", "b", None, "b", "a":
+        if value is None:
+            monkeypatch.delenv("DSM_TEST_VALUE")
+        else:
+            monkeypatch.setenv("DSM_TEST_VALUE", value)
+        for _ in range(3):  # the later ones skip the comparison
+            assert single.submit(os.getenv, "DSM_TEST_VALUE").result(TIMEOUT_S) == value
+
+
 def test_thread_variables_stay_those_of_the_node(single, monkeypatch):
     before = single.submit(os.getenv, "OMP_NUM_THREADS").result()
     monkeypatch.setenv("OMP_NUM_THREADS", "77")
