@@ -43,6 +43,7 @@ def _run_actor(name: str, key: str, actor_id: str, launch: str) -> None:
 
     cluster = Cluster._of(Handle.attach(name, VISITOR), 10.0)
     set_current(cluster)  # `open` and `attach` return it, so they do not keep the cluster alive
+    cluster._postpones_sigterm = True
     drop_root(cluster._handle)
     subprocesses.bind_subprocesses()
     if may_start(cluster._handle, is_awaited=True):

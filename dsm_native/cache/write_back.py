@@ -79,6 +79,8 @@ class WriteBackCache(Cache[Key, Value]):
         super().__init__(handle, name, settings, storage)
         self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
         _caches[id(self)] = self
+        if storage._private:  # that store ends with this process, so no other could save to it
+            return
         header.mark_held(handle.descriptor)
         if header.has_owner(handle.descriptor):
             ensure_guard(handle, starts=True)  # it ends the cluster if the owner is killed

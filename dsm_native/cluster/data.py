@@ -288,10 +288,13 @@ class Data(ClusterState):
         return cache
 
     def _end_caches(self) -> None:
-        while self._caches:
-            cache = self._caches.popitem()[1]
-            self._closed_caches += (cache.name,)
-            cache._close()
+        for name in reversed([*self._caches]):
+            try:  # it stays listed meanwhile, because SIGTERM flushes the listed ones
+                if (cache := self._caches.get(name)) is not None:
+                    self._closed_caches += (name,)
+                    cache._close()
+            finally:
+                self._caches.pop(name, None)
 
     def array(
         self,

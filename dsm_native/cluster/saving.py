@@ -86,6 +86,7 @@ class Saving(Residents):
     _detached: bool
     _is_visitor: bool
     _saves_without_owner = False  # whether a process that is not the owner takes checkpoints
+    _postpones_sigterm = False  # whether this is an actor's cluster; the actor flushes its caches
     _save_errors: tuple[DSMError, ...] = ()  # of the last saves, until they are reported
     _saver_pids: frozenset[int] = frozenset()  # this process and its ancestors, if their exits save
     _is_saved = False  # whether the final checkpoint has succeeded
@@ -143,11 +144,13 @@ class Saving(Residents):
 
     def _protect_writes(self) -> None:
         """Save at SIGTERM and at `os._exit`. Call it only if the cluster has a place to save to."""
-        if attached.own() is None:
+        own: Any = attached.own()
+        if own is None or not own._postpones_sigterm:
             from dsm_native.cluster import sigterm
 
             sigterm.register(self._handle, self._save_at_sigterm)
             _protected[self._handle] = self
+        if own is None:
             _watch_immediate_exit()
 
     def _shares_saving(self) -> bool:

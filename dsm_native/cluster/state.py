@@ -27,7 +27,7 @@ class ClusterState:
     _is_visitor: bool  # a visitor starts no nodes and keeps no ownerless cluster alive
     _regions: dict[str, Region]
     _caches: dict[str, Cache]
-    _closed_caches: tuple[str, ...] = ()  # closing has saved these, or warned
+    _closed_caches: tuple[str, ...] = ()  # closing has saved these, or reports why not
     _region_ttls: dict[tuple[int, str], float]  # the `ttl` that was passed, by pid and region
     _refusals: Refusals
     _subscriptions: WeakSet[Subscription]

@@ -3,8 +3,9 @@
 The process attaches as a visitor, so it does not keep the cluster alive. A thread ends it when
 the cluster has stopped or its record is gone, even during a call.
 
-SIGTERM ends an idle actor at once. A busy one continues if the signal is part of its unit's stop,
-so that the unit's clients can finish their requests.
+If SIGTERM is part of its unit's stop, the actor continues so that the unit's clients can finish
+their requests. One with `restart=True` exits as soon as it is idle, because a successor can serve
+them. Write-back caches are flushed first.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from collections.abc import Callable
 from types import CoroutineType
 from typing import Any
 
+from dsm_native import attached
 from dsm_native._base import ending, unit
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
@@ -65,6 +67,12 @@ UPKEEP_ROUNDS = 5  # of the watching thread, between two rounds of upkeep
 NEXT_CALL_S = 0.5  # in a stop, for a request to send its next call
 
 
+def _list_writing_back() -> list[Any]:
+    """Return the open clusters that have a write-back cache in this process."""
+    opened: list[Any] = attached.clusters()
+    return [one for one in opened if any(cache._writes_back for cache in [*one._caches.values()])]
+
+
 class ActorProcess:
     """Serves one actor until it is stopped."""
 
@@ -78,7 +86,7 @@ class ActorProcess:
         self._is_cleanup_due = True  # the watching thread asks the main thread for it
         self._instance: Any = None
         self._loop: Any = None  # runs the methods that are coroutine functions
-        self._is_stopped = False
+        self._is_stopped = self._restarts = False
         self._exit_at = math.inf  # set when a stopping unit has no client left
         self._module_names: set[str] = set()
         self._modules: actor_code.Modules = {}
@@ -136,13 +144,18 @@ class ActorProcess:
         """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""
         has_call = spinner.spin() or not self._calls.empty()
         if sigterm.postpone():
+            for cluster in _list_writing_back():
+                cluster._flush_abruptly()
             while may_start(self._handle):  # `limit_postponement` ends this if no stop shows
                 time.sleep(WATCH_INTERVAL_S)
             if self._exit_at == math.inf:
-                with contextlib.suppress(QueueEmptyError):
+                try:
                     return self._calls.get(True, NEXT_CALL_S)
+                except QueueEmptyError:
+                    if not self._restarts:
+                        raise
             sigterm.terminate()
-        if not has_call:
+        if not has_call and self._restarts and not _list_writing_back():
             sigterm.resume()
         item = self._calls.get(True, SLICE_S)
         sigterm.postpone()
@@ -166,6 +179,7 @@ class ActorProcess:
     def _construct(self) -> bool:
         try:
             record = registry.read(self._handle, self._key)[0] or registry.Resident(self._id)
+            self._restarts = record.restarts
             launch = pickle.loads(cached_region(self._handle, registry.LAUNCHES)[record.launch_key])
             definitions.install_on_node()
             take_over(launch.environment)

@@ -97,6 +97,42 @@ def test_abrupt_exit_flushes_the_cache(tmp_path, execute, ending, status):
     assert (tmp_path / "row").read_text() == "value"
 
 
+def test_sigterm_during_the_close_still_flushes_the_cache(tmp_path, execute):
+    done = execute("""
+def save(key, value, write=save, calls=[]):
+    calls.append(key)
+    if len(calls) == 1:  # as when a pool terminates a worker that has just begun to exit
+        os.kill(os.getpid(), 15)
+        time.sleep(0.1)
+    write(key, value)
+with dsm.open(name, stripes=16) as cluster:
+    open_cache(cluster)['row'] = 'value'
+time.sleep(60)
+""")
+    assert (done.returncode, (tmp_path / "row").read_text()) == (-15, "value")
+
+
+@pytest.mark.parametrize("call", ["submit(write)", "actor(Writer, restart=True).write()"])
+def test_sigterm_of_a_worker_flushes_the_cache(tmp_path, execute, call):
+    done = execute(f"""
+def write(*_):
+    open_cache(dsm.current())['row'] = 'value'
+    return os.getpid()
+class Writer:
+    write = write
+os.kill(dsm.open(name, nodes=1, stripes=16).{call}.result(), 15)
+while not os.path.exists(f'{{folder}}/row'):
+    time.sleep(0.01)
+""")
+    assert (done.returncode, (tmp_path / "row").read_text()) == (0, "value")
+
+
+def test_values_for_the_dict_of_a_killed_process_hold_no_cluster(name, execute):
+    cache = "dsm.open(name, stripes=16).cache('c', store={}, write='back', flush_delay=999)"
+    execute(f"{cache}['row'] = 'value'; {KILL}")
+    await_removal(name)
+
+
 FAILING = {
     "cache": "cluster = dsm.open(name, stripes=16); open_cache(cluster)['away/row'] = 'value'",
     "owner": "cluster = dsm.Cluster(1, name=name); open_cache(cluster)['away/row'] = 'value'",

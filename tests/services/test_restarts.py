@@ -79,6 +79,22 @@ assert len({call.result() for call in calls}) == 1
     assert child.wait() == 0
 
 
+def test_idle_actor_keeps_its_state_for_the_last_requests_of_a_stop(unit, name):
+    source = """
+signal.signal(signal.SIGTERM, lambda *_: None)
+numbers = cluster.actor(list, ([1, 2],), name="numbers")
+print("first", numbers.pop().result(), flush=True)
+while may_start(cluster._handle):
+    time.sleep(0.01)
+time.sleep(1.2)  # longer than a signal without a stop is postponed
+assert numbers.pop().result() == 1
+"""
+    child = unit.start("-c", OPEN + source, name)
+    unit.expect("first 2")
+    stop_unit(unit)
+    assert child.wait() == 0
+
+
 @pytest.mark.long
 def test_endless_call_does_not_keep_a_unit_from_stopping(unit, name):
     source = (
