@@ -3,11 +3,13 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
 #include "os_memory_file.h"
 
+#define GROWTH_KIB (32 << 10)
 #define HUGE_TARGET_BYTES (4u << 20) /* numpy asks for huge pages from the same size on */
 
 int dsm_os_memory_file_open(void) {
@@ -42,8 +44,19 @@ bool dsm_os_memory_file_write(int file, uint64_t offset, const void *source, uin
   return true;
 }
 
+/* Whether the process has retained its latest large reads. Huge pages are quick if they were freed
+ * just now. A hypervisor may have reclaimed any others, which then cost more than small pages. */
+static bool keeps_growing(void) {
+  static _Thread_local long first_kib, last_kib;
+  struct rusage usage;
+  if (getrusage(RUSAGE_SELF, &usage) != 0) return false;
+  if (!last_kib || usage.ru_maxrss == last_kib) first_kib = usage.ru_maxrss;
+  last_kib = usage.ru_maxrss;
+  return last_kib - first_kib > GROWTH_KIB;
+}
+
 bool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t bytes) {
-  if (bytes >= HUGE_TARGET_BYTES) {
+  if (bytes >= HUGE_TARGET_BYTES && !keeps_growing()) {
     uint64_t before = (uintptr_t)target % (uintptr_t)getpagesize();
     madvise((uint8_t *)target - before, before + bytes, MADV_HUGEPAGE);
   }
