@@ -96,3 +96,33 @@ def test_the_cells_of_the_documents(name, kernel):
         assert cell(client, source) == printed.strip()
     assert cell(client, "cluster.close(); cluster.close()") == ""
     await_removal(name)
+
+
+DECODING = """
+import ctypes, resource, time
+import dsm_native.mp as mp
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+pool = mp.Pool(2, task_timeout=2)
+
+def decode(number, width):
+    if number == 20:
+        ctypes.string_at(0)
+    while number == 30:
+        time.sleep(1)
+    return width // (number - 10)
+"""
+
+
+def test_one_map_of_a_pool_returns_an_error_a_crash_and_a_timeout(kernel):
+    _, client = kernel
+    assert cell(client, DECODING) == ""
+    source = """
+width = 80
+with pool:
+    results = pool.map(lambda n: decode(n, width), range(50), progress=True, return_exceptions=True)
+errors = [one for one in results if isinstance(one, Exception)]
+"""
+    assert "50/50" in cell(client, source)
+    source = 'print(*((type(e).__name__, "in decode" in f"{e}{e.__cause__}") for e in errors))'
+    expected = "('ZeroDivisionError', True) ('WorkerLostError', True) ('TaskTimeoutError', True)"
+    assert cell(client, source) == expected

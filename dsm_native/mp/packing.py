@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from types import BuiltinFunctionType, FunctionType
 from typing import TYPE_CHECKING, Any
@@ -28,7 +29,10 @@ ARRAY_SHARE = 16  # likewise for a large array, which costs no time unless it is
 SMALL_BYTES = 4 << 10  # of an object that many small chunks may repeat
 SMALL_STREAM_BYTES = 32 << 10  # of a parcel that many small chunks may unpickle
 SAMPLE_ITEMS = 64
+# What the items of a chunk have in common: state or a large pickle, only arrays, or only constants.
+STATEFUL, SHARES_ARRAYS, INDEPENDENT = range(3)
 _VIEWS: tuple[type, ...] = type({}.keys()), type({}.values()), type({}.items())
+_SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
 _COLLECTIONS = set, frozenset, dict, deque, *_VIEWS
 
 
@@ -118,28 +122,26 @@ class Packer:
             return self._seal(parcel, bool(repeated) or not is_lazy)
         return function
 
-    def plan_map(
-        self, function: Any, items: Any, *, raises: bool
-    ) -> tuple[Any, Callable[[], bool]]:
-        """Return the function for a map's requests, and a check for small chunks.
+    def plan_map(self, function: Any, items: Any, *, raises: bool) -> tuple[Any, Callable[[], int]]:
+        """Return the function for a map's requests, and a function that classifies its chunks.
 
         A task could notice small chunks if it changed an object that the items of a chunk share.
         They also cost time if each repeats a large pickle.
         """
         sample = _take_sample(items)
         count, sightings = find_repeated(sample or ())
+        if not sightings and sample is not None and self._is_named(function):
+            return function, lambda: INDEPENDENT
         common = [one.value for one in sightings if _is_common(one, count)]
         packed = self.pack_map(function, common, is_lazy=sample is None, raises=raises)
 
-        def allows_small_chunks() -> bool:
+        def classify() -> int:
             if sample is None or (packed is function and is_customized() and sightings):
-                return False
-            if packed is function and not sightings and self._is_named(function):
-                return True
+                return STATEFUL
             rare = [one.value for one in sightings if not _is_common(one, count)]
-            return _allows_small_chunks(packed, [function, *common], rare)
+            return _classify_chunks(packed, [function, *common], rare)
 
-        return packed, allows_small_chunks
+        return packed, classify
 
     def find_common(self, items: Any) -> list[Any]:
         """Return the objects that most of the items have."""
@@ -151,6 +153,9 @@ class Packer:
             return function in self.script.named or not self.script.lacks(function)
         if kind is BuiltinFunctionType:  # which may be a method of a large object
             return function.__self__ is None or type(function.__self__) is type(sys)
+        if kind is partial:  # with short constants, it is as cheap and as fixed as a name
+            parts = *function.args, *function.keywords.values(), *vars(function).values()
+            return all(map(_is_short_constant, parts)) and self._is_named(function.func)
         return kind is type and not self.script.lacks(function)
 
     def _create_reducer(self) -> Reducer:
@@ -190,6 +195,10 @@ def _take_sample(items: Any) -> Any:
     return None
 
 
+def _is_short_constant(value: Any) -> bool:
+    return type(value) in _SCALARS and sys.getsizeof(value) < SMALL_BYTES
+
+
 def _is_numeric_array(value: Any) -> bool:
     ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
     return type(value) is ndarray and not value.dtype.hasobject
@@ -208,7 +217,7 @@ def _is_cheap(parcel: Parcel) -> bool:
     return is_standard and parcel.stream_bytes < SMALL_STREAM_BYTES
 
 
-def _allows_small_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> bool:
+def _classify_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> int:
     with importing:
         from dsm_native.mp.parcels import Parcel
         from dsm_native.shipping.sharing import is_mutable
@@ -216,13 +225,15 @@ def _allows_small_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> 
     if isinstance(packed, Parcel):
         reducer = packed.reducer
         if packed.stream_bytes > SMALL_STREAM_BYTES or packed.is_single_use:
-            return False
+            return STATEFUL
         if reducer.assigns_globals:
-            return False
+            return STATEFUL
         parcelled = [*parcelled, *reducer.carried.values()]
-    if is_mutable((*parcelled, *rare), _is_numeric_array):
-        return False
-    return not any(map(_is_large, rare))
+    if any(map(_is_large, rare)):
+        return STATEFUL
+    if not is_mutable(shared := (*parcelled, *rare)):
+        return INDEPENDENT
+    return STATEFUL if is_mutable(shared, _is_numeric_array) else SHARES_ARRAYS
 
 
 def _is_large(value: Any) -> bool:

@@ -247,7 +247,8 @@ class Parcel(BaseParcel):
     def _dump_items(self, call: tuple[Any, ...]) -> tuple[bool, _Encoded, bool]:
         """Return whether the pickle continues the parcel's, that pickle, and if any is by value."""
         _, args, kwargs = call
-        is_plain = not kwargs and type(args) is tuple and _ATOMS.issuperset(map(type, args))
+        has_keywords = kwargs and type(kwargs) is not int  # which is the chunk size of a bundle
+        is_plain = not has_keywords and type(args) is tuple and _ATOMS.issuperset(map(type, args))
         if is_plain or (self._memo is None and not self._reduces_items):
             with suppress(pickle.PicklingError, AttributeError):  # an item has no name
                 return False, dump_call(call), self.reducer.has_sent

@@ -22,10 +22,11 @@ from dsm_native._native.tasks.call_queue import (
     OwnerEnd,
     RelayJob,
     StreamJob,
+    list_unchecked,
 )
 from dsm_native.mp.diagnosis import Diagnosis
 from dsm_native.mp.errors import PoolErrors
-from dsm_native.mp.packing import Packer
+from dsm_native.mp.packing import INDEPENDENT, STATEFUL, Packer
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import StreamIterator, check_buffersize
 from dsm_native.mp.supervisor import Supervisor
@@ -143,6 +144,7 @@ class Pool(standard.Pool, Diagnosis):
         self._processes = count = operator.index(processes)
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
         self._packer = packer = Packer(self._ctx.get_start_method(), initializer)
+        self._named = packer.script.named
         initializer, self._recycles = packer.wrap_initializer(), maxtasksperchild is not None
         self._supervisor = supervisor = Supervisor(
             partial(_create_worker, self.Process, self._ctx),
@@ -178,25 +180,34 @@ class Pool(standard.Pool, Diagnosis):
         chunksize: int | None,
         callbacks: tuple[Any, Any] = (None, None),
         returns_errors: bool = False,
+        waits: bool = False,
     ) -> Any:
         self._check_running()
+        bundle_size = 1
         items = iterable if hasattr(iterable, "__len__") else list(iterable)
         if len(items) == 0:
             chunksize = 0
         elif chunksize is None or chunksize > 0:
-            func, allows_small_chunks = self._packer.plan_map(func, items, raises=returns_errors)
+            func, classify = self._packer.plan_map(func, items, raises=returns_errors)
             if chunksize is None:
                 chunksize = -(-len(items) // (STANDARD_CHUNKS * self._processes))
-                if chunksize > 1 and not self._recycles and allows_small_chunks():
-                    chunksize = -(-len(items) // (SMALL_CHUNKS * self._processes))
+                if chunksize > 1 and not self._recycles and (kind := classify()) != STATEFUL:
+                    small = -(-len(items) // (SMALL_CHUNKS * self._processes))
+                    bundle_size = -(-chunksize // small) if kind == INDEPENDENT else 1
+                    chunksize = small
         job = _MapResult(self, mode, func, items, chunksize, *callbacks, returns_errors)
-        return self._submit(job)
+        if bundle_size == 1 or returns_errors or not waits:
+            return self._submit(job)
+        if not self._supervisor.queue.run_map(job, bundle_size):
+            raise ValueError("Pool not running")
+        return job
 
     def _run_map(
         self, mode: int, func: Any, iterable: Any, chunksize: Any, progress: Any, returns: bool
     ) -> Any:
         if progress is None:
-            return self._submit_map(mode, func, iterable, chunksize, (None, None), returns).get()
+            job = self._submit_map(mode, func, iterable, chunksize, (None, None), returns, True)
+            return job.get()
         self._check_running()
         items = iterable if hasattr(iterable, "__len__") else list(iterable)
         with _open_progress(progress, len(items)) as advance:
@@ -336,8 +347,12 @@ class Pool(standard.Pool, Diagnosis):
     else:  # the types and the documentation are those of the base class
 
         def apply_async(self, func, args=(), kwds=None, callback=None, error_callback=None):
-            func = self._packer.pack_call(func, args, kwds)
-            return self._submit(_ApplyResult(self, func, args, kwds, callback, error_callback))
+            if list_unchecked(self._named, func, args, kwds) is not None:
+                func = self._packer.pack_call(func, args, kwds)
+            job = _ApplyResult(self, func, args, kwds, callback, error_callback)
+            if self._state != standard.RUN or not self._supervisor.queue.submit(job):
+                raise ValueError("Pool not running")
+            return job  # two more frames, as in the other methods, would cost a tenth of the call
 
         def map(self, func, iterable, chunksize=None, *, progress=None, return_exceptions=False):
             return self._run_map(MAP, func, iterable, chunksize, progress, return_exceptions)

@@ -6,6 +6,7 @@ import io
 import multiprocessing
 import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
@@ -84,7 +85,7 @@ class Program:
                 self.errors.report_initializer(error)
                 return
             end.watch_signals()
-        end.serve(self.max_calls)
+        end.serve(self.max_calls, partial(_reseed_after_import, state))
 
     def _initialize(self, prepare: Callable[[], None]) -> None:
         assert self.initializer is not None
@@ -112,6 +113,13 @@ class Program:
                 end.start_clock()  # pickling the result has its own time
 
         return call
+
+
+def _reseed_after_import(state: WorkerState, earlier_count: int) -> None:
+    """Undo a seed that a new module may have set. The pool's own imports set none."""
+    packages = {name.partition(".")[0] for name in list(sys.modules)[earlier_count:]}
+    if packages - sys.stdlib_module_names - {"dsm_native", "cloudpickle"}:
+        state.finish_setup()
 
 
 class _WithGeneratorsByName:

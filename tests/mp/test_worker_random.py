@@ -189,3 +189,28 @@ with dsm.Cluster(nodes=2, stripes=64) as cluster:
     assert len({cluster.submit(simulation.draw, node=node).result() for node in range(2)}) == 2
 """
     run_script(source)
+
+
+@pytest.mark.parametrize("kind", ["fork", "forkserver"])
+def test_module_that_a_call_imports_does_not_align_the_workers(run_script, tmp_path, kind):
+    module = "import random\nrandom.seed(0)\ndef draw():\n    return random.random()\n"
+    (tmp_path / "seeding.py").write_text(module)
+    source = """
+if __name__ == "__main__":
+    os.mkdir("met")
+    with open_pool(2) as pool:
+        import seeding
+        calls = [pool.apply_async(meet, ("met", seeding.draw)) for _ in range(2)]
+        print(len({call.get() for call in calls}))
+"""
+    assert run_script(source, kind) == "2\n"
+
+
+def test_seed_of_a_task_outlasts_the_imports_for_a_lambda(run_script):
+    source = """
+with open_pool(1) as pool:
+    pool.apply(seed, (3,))
+    seed(3)
+    print(pool.apply(lambda: draw()) == draw())
+"""
+    assert run_script(source, "fork") == "True\n"

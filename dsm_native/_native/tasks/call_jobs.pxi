@@ -35,7 +35,8 @@ cdef class Job:
     cdef Py_ssize_t next_item     # the position in the input, or -1 for a single call
     cdef int mode
     cdef readonly Py_ssize_t _chunksize
-    cdef Py_ssize_t sent, accepted
+    cdef Py_ssize_t bundle_size   # the chunks in each further call
+    cdef Py_ssize_t sent, accepted  # chunks or single calls
     cdef bint is_lazy             # only the feeder may iterate
     cdef bint has_callbacks       # only the collector may deliver
     cdef bint is_iterated         # an iterator yields the results
@@ -44,7 +45,7 @@ cdef class Job:
 
     cdef int set_items(self, int mode, function, items, Py_ssize_t chunksize) except -1:
         self.mode, self.function, self.items, self._chunksize = mode, function, items, chunksize
-        self.is_lazy = not is_plain(items)
+        self.is_lazy, self.bundle_size = not is_plain(items), 1
         return 0
 
     cdef tuple next_call(self):
@@ -60,7 +61,9 @@ cdef class Job:
                 item = next(self.items, self)
                 chunk = () if item is self else (item,)
             else:
-                chunk = tuple(islice(self.items, self._chunksize))
+                chunk = tuple(islice(self.items, self._chunksize * self.bundle_size))
+                if len(chunk) > self._chunksize:
+                    return self.mode, self.function, chunk, self._chunksize
             if chunk:
                 return self.mode, self.function, chunk, None
         except BaseException as error:  # a worker returns it, so that it follows earlier results
@@ -184,10 +187,14 @@ cdef class MapJob(CallJob):
         return self.chunk_count - self.accepted
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
+        return self.accept_chunks(index, 1, success, value)
+
+    cdef int accept_chunks(self, Py_ssize_t index, Py_ssize_t count, bint success,
+                           object value) except -1:
         if self._success and success and self.returns_errors:
             self._value[index:index + 1] = value,
         elif self._success and success:
-            self._value[index * self._chunksize:(index + 1) * self._chunksize] = value
+            self._value[index * self._chunksize:(index + count) * self._chunksize] = value
         elif self._success:
             self._success, self._value = False, value
         return 0

@@ -1,6 +1,7 @@
 # The owner's end of a call queue: it sends the calls of jobs in order, and delivers their outcomes.
 #
 #   a call is in   when                                        next
+#   `cut_chunks`   it was cut from a bundle                    `unencoded`
 #   `unencoded`    its job has produced it                     `unposted`, or `arrivals` on an error
 #   `unposted`     it has a slot, but the ring may be full     the ring
 #   the ring       it is queued or running                     `arrivals`, or `unposted` for a retry
@@ -47,6 +48,7 @@ cdef class PendingCall:
     cdef tuple request     # keeps the arguments alive until the outcome is delivered
     cdef object function
     cdef Py_ssize_t first_item, item_count
+    cdef Py_ssize_t further_chunks  # of a bundle, after its first
     cdef object value      # its error, unless a worker has sent the outcome
     cdef object message    # the encoded call unless it is in `block`, later the encoded outcome
     cdef object held       # the shared memory and managed objects to which the call refers
@@ -60,6 +62,7 @@ cdef class PendingCall:
     cdef PendingCall suspended  # the call that the receiver of this piece must resume
     cdef uint8_t kind           # of the record that has brought its outcome, or 0
     cdef bint success, is_isolated, is_piece, is_suspended
+    cdef bint is_uncut          # a bundle whose worker may start further chunks
     cdef bint is_split          # a message of several items has failed, so each gets its own
     cdef bint blames_item       # the error is not one of the whole job
 
@@ -119,7 +122,9 @@ cdef class OwnerEnd(QueueEnd):
     cdef public object dump_refused  # replaces `dump_call` if pickle finds no name for an object
     cdef object errors
     cdef list result_spools, calls, free_slots, bounded_streams
+    cdef list cut_chunks  # the next one is last
     cdef object backlog, unposted, arrivals
+    cdef dict item_times  # by function: the total and running nanoseconds per item of its last map
     cdef PendingCall unencoded
     cdef Pacer pacer
     cdef uint64_t awaited_place   # of the job for which a thread has last started to wait, or 0
@@ -142,6 +147,7 @@ cdef class OwnerEnd(QueueEnd):
         self.retries, self.pid = retries, getpid()
         self.jobs, self.calls, self.free_slots = {}, [None] * slots, list(range(slots))
         self.backlog, self.unposted, self.arrivals = deque(), deque(), deque()
+        self.cut_chunks, self.item_times = [], {}
         self.bounded_streams, self.pacer = [], Pacer.__new__(Pacer)
         self.feeder_lock = threading.Lock()
         self.feeder_lock.acquire()
@@ -175,6 +181,13 @@ cdef class OwnerEnd(QueueEnd):
         self.send(False)
         return True
 
+    def run_map(self, MapJob job not None, Py_ssize_t bundle_size):
+        """Submit a map whose calls may carry that many chunks each, and wait for its outcome.
+
+        Return False if the queue is closed.
+        """
+        return run_with_bundles(self, job, bundle_size)
+
     cdef int register(self, Job job) except -1:
         self.submitted += 1
         job.place = self.submitted
@@ -190,7 +203,7 @@ cdef class OwnerEnd(QueueEnd):
         return len(self.backlog) - bool(self.backlog and (<Job>self.backlog[0]).sent)
 
     cdef bint can_send(self) except -1:
-        if self.unencoded is None and not self.backlog:
+        if self.unencoded is None and not self.backlog and not self.cut_chunks:
             return False
         if self.is_stopped or self.unposted or not self.is_original[0]:
             return False
@@ -225,6 +238,8 @@ cdef class OwnerEnd(QueueEnd):
                 with cython.critical_section(self):
                     if self.sender != thread or not self.can_send():
                         return 0
+                    if self.unencoded is None and self.cut_chunks:
+                        self.unencoded = self.cut_chunks.pop()
                     call = self.unencoded
                     job = self.backlog[0] if call is None else call.job
                 if call is not None:
@@ -269,22 +284,26 @@ cdef class OwnerEnd(QueueEnd):
         call.index, call.function, call.first_item = job.sent, call.request[1], job.next_item
         call.item_count = 1 if mode == MODE_CALL or mode == MODE_FAIL else len(call.request[2])
         call.is_isolated = job.returns_errors and mode != MODE_FAIL
-        job.sent += 1
+        if mode != MODE_CALL and call.request[3] is not None:
+            call.is_uncut, call.further_chunks = True, (call.item_count - 1) // job._chunksize
+        job.sent += 1 + call.further_chunks
         job.next_item += call.item_count
+        if call.is_uncut and job.bundle_size == 1:  # the other bundles were cut meanwhile
+            cut_bundle(self, call)
         return True
 
     cdef tuple dump(self, PendingCall call):
         # Returns the results of `convert`.
-        request = call.request
+        cdef tuple request = call.request
         if call.is_split:
             request = request[0], request[1], request[2][:1], None
-        if isinstance(request[1], BaseParcel):
-            encoded, error, interruption = convert(request[1].dump, request)
-        else:
-            encoded, error, interruption = convert(dump_call, request)
-            if error is None:
-                return encoded, None, interruption
-            if isinstance(error, (PicklingError, AttributeError)) and self.dump_refused is not None:
+        cdef bint is_parcel = isinstance(request[1], BaseParcel)
+        cdef tuple converted = convert(request[1].dump if is_parcel else dump_call, request)
+        if converted[1] is None:
+            return converted
+        encoded, error, interruption = converted
+        if not is_parcel and self.dump_refused is not None:
+            if isinstance(error, (PicklingError, AttributeError)):
                 encoded, error, interruption = convert(self.dump_refused, request)
         return encoded, None if error is None else self.errors.for_unsent_call(error), interruption
 
@@ -353,6 +372,8 @@ cdef class OwnerEnd(QueueEnd):
             record.serial = call.serial = self.posted * self.queue.slots + call.slot
             if call.is_isolated:
                 record.kind = DSM_CALL_ISOLATED_REQUEST
+            if call.is_uncut:
+                dsm_store_release_u64(&self.cursors[call.slot], encode_cursor(call.serial, 1))
             is_posted = dsm_call_queue_post(&self.queue, &record, payload)
             if not is_posted:
                 self.unposted.appendleft(call)
@@ -603,7 +624,7 @@ cdef class OwnerEnd(QueueEnd):
         if gauge.slowest_serial == call.serial and gauge.slowest_ns >= self.slowest_ns:
             call.slowest_ns = gauge.slowest_ns
         call = self.settle(call, is_early)
-        self.chunks += not call.is_piece
+        self.chunks += 0 if call.is_piece else 1 + call.further_chunks
         call.paced_size = size if call.job.counts_result(size) else 0
         call.kind, call.blames_item = kind, True
         call.success = kind == DSM_CALL_RESULT or kind == DSM_CALL_EARLY_RESULT
@@ -675,7 +696,8 @@ cdef class OwnerEnd(QueueEnd):
             if has_outcome:
                 self.hand_over(call, success, value)
             with cython.critical_section(self):
-                job.accepted += has_outcome and not call.is_piece
+                if has_outcome and not call.is_piece:
+                    job.accepted += 1 + call.further_chunks
                 if has_outcome and call.function is not None and job.failure is None:
                     job.finished += call.item_count - call.settled
                 is_last = job.is_exhausted and job.accepted == job.sent
@@ -716,6 +738,9 @@ cdef class OwnerEnd(QueueEnd):
         cdef Py_ssize_t key, first = call.find_next_key()
         cdef Py_ssize_t count = call.item_count - call.settled if call.job.returns_errors else 1
         try:
+            if call.further_chunks:
+                return (<MapJob>call.job).accept_chunks(first, 1 + call.further_chunks, success,
+                                                        value)
             for key in range(first, first + count):
                 call.job.accept(key, success, value)
         except BaseException as failure:

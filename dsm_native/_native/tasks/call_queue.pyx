@@ -2,6 +2,7 @@
 #
 # A call is the tuple (mode, function, args, kwargs), serialized as one value. A short message is
 # the payload of its record. Any other is in its sender's spool, and the payload names the block.
+# A bundle of chunks has their size in place of `kwargs`.
 # cython: auto_pickle=False
 cimport cython
 from cpython.buffer cimport PyBUF_WRITE
@@ -145,13 +146,15 @@ CALL, MAP, STARMAP, EACH, PARCEL = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_EACH,
 SPOOL_BYTES = 1 << 44  # the part of a sparse file that belongs to one worker
 
 include "call_gauges.pxi"
+include "call_bundles.pxi"
 
 
 cdef class QueueEnd:
-    """The mapping of a queue and its gauges. The rest of its file is the spool of calls."""
+    """The mapping of a queue, its gauges and its cursors. The rest of its file holds calls."""
 
     cdef dsm_call_queue queue
     cdef Gauge *gauges
+    cdef dsm_atomic_u64 *cursors
     cdef Spool call_spool
     cdef const volatile uint32_t *is_original  # 0 in a forked child
     cdef readonly uint64_t size
@@ -159,7 +162,7 @@ cdef class QueueEnd:
 
     cdef int attach(self, int descriptor, uint32_t workers, uint32_t slots) except -1:
         cdef uint64_t gauges_offset = (dsm_call_queue_bytes(workers, slots) + 63) // 64 * 64
-        self.size = gauges_offset + workers * sizeof(Gauge)
+        self.size = gauges_offset + workers * sizeof(Gauge) + slots * sizeof(dsm_atomic_u64)
         self.queue.workers, self.queue.slots = workers, slots
         self.queue.oldest = PyMem_Calloc(workers, sizeof(dsm_call_outcome))
         self.is_original = dsm_os_fork_flag_open()
@@ -169,6 +172,7 @@ cdef class QueueEnd:
         if self.queue.shared == NULL:
             PyErr_SetFromErrno(OSError)
         self.gauges = <Gauge *>(<char *>self.queue.shared + gauges_offset)
+        self.cursors = <dsm_atomic_u64 *>&self.gauges[workers]
         self.call_spool = Spool(descriptor, self.size)
         return 0
 

@@ -1,5 +1,8 @@
 # Quick checks of a job's input, so that only unusual calls reach `mp/packing.py`.
+from cpython.dict cimport PyDict_Values
 from cpython.object cimport Py_TPFLAGS_HEAPTYPE, PyTypeObject
+from cpython.type cimport PyType_Check
+from libc.string cimport strncmp
 
 from gc import get_referents
 from types import ModuleType
@@ -47,6 +50,11 @@ def list_unchecked(set named not None, function, args=None, kwargs=None):
     return add_call_definitions(None, named, function, args, kwargs, DEPTH_MAX)
 
 
+cdef inline bint is_small_constant(object kind) noexcept:
+    # Records often repeat a date. The name of a class statement has no dot.
+    return strncmp((<PyTypeObject *>kind).tp_name, b"datetime.", 9) == 0
+
+
 cdef bint pickles_its_parts(object kind) except -1:
     return kind is partial or kind is MethodType or (
         (<PyTypeObject *>kind).tp_flags & Py_TPFLAGS_HEAPTYPE
@@ -55,6 +63,7 @@ cdef bint pickles_its_parts(object kind) except -1:
 
 
 @cython.final
+@cython.no_gc
 cdef class Sighting:
     """An object within the sampled items."""
 
@@ -67,9 +76,10 @@ cdef class Sighting:
 @cython.final
 @cython.internal
 cdef class Survey:
-    cdef dict sightings  # by the object's id
+    cdef dict sightings  # by the object's address
     cdef list repeated
     cdef Py_ssize_t item, visits
+    cdef object plain_kind  # the latest type that pickles its parts
 
     cdef int visit(self, object value, int depth, bint is_pickled) except -1:
         kind = type(value)
@@ -77,7 +87,9 @@ cdef class Survey:
             return 0
         if (kind is str or kind is bytes) and len(value) < LONG_TEXT:
             return 0
-        if kind is FunctionType or kind is ModuleType or issubclass(kind, type):
+        if is_small_constant(kind) or kind is FunctionType or kind is ModuleType:
+            return 0
+        if PyType_Check(value):
             return 0
         self.visits += 1
         if (kind is not tuple or len(<tuple>value) > CHILDREN_MAX) and self.meet(value, is_pickled):
@@ -85,21 +97,27 @@ cdef class Survey:
         if depth == DEPTH_MAX or self.visits > VISITS_MAX or not PyObject_IS_GC(value):
             return 0
         if kind is tuple or kind is list:
-            parts = value[:CHILDREN_MAX]
+            parts = value
+        elif kind is dict and len(<dict>value) <= CHILDREN_MAX:
+            parts = PyDict_Values(value)
         elif kind is dict:
             parts = list(islice(value.values(), CHILDREN_MAX))
         else:
-            parts = get_referents(value)[:CHILDREN_MAX]
-            is_pickled = is_pickled and pickles_its_parts(kind)
-        for part in parts:
+            parts = get_referents(value)
+            if kind is self.plain_kind or pickles_its_parts(kind):
+                self.plain_kind = kind
+            else:
+                is_pickled = False
+        for part in parts if len(parts) <= CHILDREN_MAX else parts[:CHILDREN_MAX]:
             self.visit(part, depth + 1, is_pickled)
         return 0
 
     cdef bint meet(self, object value, bint is_pickled) except -1:
         # Returns whether the object was seen before.
-        cdef Sighting sighting = self.sightings.get(<size_t><PyObject *>value)
+        cdef object address = <size_t><PyObject *>value >> 4  # aligned keys would collide
+        cdef Sighting sighting = self.sightings.get(address)
         if sighting is None:
-            sighting = self.sightings[<size_t><PyObject *>value] = Sighting.__new__(Sighting)
+            sighting = self.sightings[address] = Sighting.__new__(Sighting)
             sighting.value, sighting.is_pickled = value, is_pickled
             sighting.count, sighting.last_item = 1, self.item
             return False

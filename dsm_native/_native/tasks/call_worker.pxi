@@ -21,7 +21,7 @@ cdef class WorkerEnd(QueueEnd):
     """
 
     cdef Spool result_spool
-    cdef object errors, wrap
+    cdef object errors, wrap, after_import
     cdef object receipt  # of the definitions that the current call has brought by value, or None
     cdef object unread  # for each block of the spool: the end of its record, and its offset
     cdef object sharing  # for each unread result with descriptors: the end of its record, its size
@@ -63,14 +63,17 @@ cdef class WorkerEnd(QueueEnd):
         if not dsm_call_queue_start_clock(&self.queue, self.serial):
             _exit(1)  # the call has expired, and the owner is about to kill this process
 
-    def serve(self, limit):
-        """Run `limit` calls, or all if it is None. Return early if the owner stops or dies."""
+    def serve(self, limit, after_import):
+        """Run `limit` calls, or all if it is None. Return early if the owner stops or dies.
+
+        If unpickling a call imports modules, `after_import` gets their earlier number.
+        """
         cdef dsm_record_shm record
         cdef uint64_t payload[DSM_CALL_INLINE_BYTES >> 3]
         cdef uint64_t count = 0, idle_since = dsm_os_recent_ns()
         cdef uint32_t wait_us
         cdef uint64_t moved_bytes = 0, spooled_ns = idle_since, recorded_ns = 0
-        self.checked_ns = idle_since
+        self.checked_ns, self.after_import = idle_since, after_import
         enter_phase(self.gauge, WAITING)
         dsm_call_queue_set_ready(&self.queue, self.worker)
         while (limit is None or count < limit) and self.is_needed():
@@ -147,6 +150,8 @@ cdef class WorkerEnd(QueueEnd):
             wrapped = function if self.wrap is None else self.wrap(self, function)
             if record.kind == DSM_CALL_ISOLATED_REQUEST:
                 return self.run_isolated(mode, wrapped, args)
+            if mode != MODE_CALL and kwargs is not None:
+                return self.run_bundle(mode, wrapped, args, kwargs)
             return self.run_together(mode, wrapped, args, kwargs)
         except KeyboardInterrupt:  # the user wants the call to end, so it gets no retry
             if self.gauge.phase == RUNNING:
@@ -164,11 +169,14 @@ cdef class WorkerEnd(QueueEnd):
 
     cdef tuple load(self, object message):
         # Returns None if this process cannot map the call's file.
+        cdef Py_ssize_t module_count = len(modules)
         cdef tuple request = decode(message)
         if request[0] == MODE_PARCEL:
             request, self.receipt = request[1](request[2], [] if type(message) is bytes
                                                else message[1:])
             del arrived[:]
+        if len(modules) != module_count:
+            self.after_import(module_count)
         return request
 
     cdef int run_together(self, int mode, function, args, kwargs) except -1:
@@ -186,6 +194,29 @@ cdef class WorkerEnd(QueueEnd):
         else:
             return self.reply(DSM_CALL_RESULT, value)
         return self.reply(DSM_CALL_ERROR, value, offset)
+
+    cdef int run_bundle(self, int mode, function, tuple items, Py_ssize_t size) except -1:
+        # An error ends only its chunk. The first one replaces all results.
+        cdef dsm_atomic_u64 *cursor = &self.cursors[self.serial % self.queue.slots]
+        cdef Py_ssize_t start = 0, offset = -1
+        cdef list results = []
+        enter_phase(self.gauge, RUNNING)
+        while True:
+            self.gauge.calls_before_chunk = self.gauge.calls - start
+            try:
+                results += self.run_chunk(mode, function, items[start:start + size])
+            except self.errors.caught as error:
+                if offset < 0:
+                    offset = self.gauge.calls - self.gauge.calls_before_chunk - 1
+                    failure = self.errors.for_task(error)
+            start += size
+            if start >= len(items) or not self.is_original[0]:
+                break
+            if not claim_chunk(cursor, self.serial, start // size):
+                break
+        if offset < 0:
+            return self.reply(DSM_CALL_RESULT, results)
+        return self.reply(DSM_CALL_ERROR, failure, offset)
 
     cdef int run_isolated(self, int mode, function, tuple items) except -1:
         # Publishes each outcome before the next item starts.
