@@ -24,7 +24,8 @@ from upgrade_steps import STEPS
 RELEASE = history.find_last_release()
 PROOFS_FILE = "tests/test_examples.py"
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
-LOGGED = {"examples/one_copy.py": r"(?s).*SIGKILL.*"}  # it kills a worker
+KILLING = "README.md", *(f"examples/{it}.py" for it in ("one_copy", "first_screen", "bank", "heat"))
+LOGGED = dict.fromkeys(KILLING, r"(.*SIGKILL.*\n)*")  # each retry after a killed worker
 
 
 def read_upgraded(path):
@@ -123,7 +124,7 @@ def test_released_page_prints_what_it_says(path, programs, output, name, tmp_pat
                 source = source.replace(ETCD_ADDRESS, members.address).replace("/shop", f"/{name}")
             (tmp_path / "program.py").write_text(source.replace('"shop"', f'"{name}"'))
             result = run_python(tmp_path, "program.py")
-        assert result.stderr == "", path
+        assert re.fullmatch(LOGGED.get(path, ""), result.stderr), result.stderr
         printed += result.stdout
     assert printed == output
     await_removal(name)
