@@ -58,7 +58,7 @@ def run_until_stopped(unit, name, source, *lines):
 def test_nothing_restarts_while_a_client_drains(unit, name, opening):
     source = f"""
 with dsm.{opening}, nodes=2, stripes=16) as cluster:
-    cluster.actor(dict, name="model")
+    cluster.actor(dict, name="model", restart=True)
     cluster.executor(detach=True).submit(job)
     await_stop()
     time.sleep(1.5)
