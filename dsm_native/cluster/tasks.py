@@ -318,7 +318,7 @@ class Tasks(Data):
             from dsm_native.tasks.finishing import finish_tasks, is_exit_normal
 
             if not is_exit or is_exit_normal():
-                finish_tasks(scheduler, self._submitters.copy().values())
+                finish_tasks(scheduler)
 
     def _shared_submitter(self, retries: Count, task_timeout: Duration | None) -> Submitter:
         if type(retries) is int and task_timeout is None and not attached.closing_last:
@@ -338,6 +338,7 @@ class Tasks(Data):
             submitter = Submitter(
                 scheduler, check_settings(retries=retries, task_timeout=task_timeout)
             )
+            scheduler.submitters.add(submitter)
             self._submitters[retries, task_timeout] = submitter
         return submitter
 

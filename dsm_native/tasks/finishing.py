@@ -10,27 +10,27 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterable
 from typing import Any
 
 from dsm_native import attached
 from dsm_native._native import upstream
 from dsm_native.exceptions import ClosedError
-from dsm_native.tasks.scheduler import Scheduler
-from dsm_native.tasks.submitter import Submitter, executors
+from dsm_native.tasks.scheduler import Scheduler, unfinished
+from dsm_native.tasks.submitter import executors
 
 _interrupted: set[int] = set()  # the pid of this process, once Ctrl-C has ended a wait at its exit
 
 
-def finish_tasks(scheduler: Scheduler, shared: Iterable[Submitter]) -> None:
-    """Wait for the tasks of a scheduler's executors, and for the futures of `shared`.
+def finish_tasks(scheduler: Scheduler) -> None:
+    """Wait for the tasks of a scheduler's executors, and for those of `Cluster.submit`.
 
-    The maps of those belong to calls of `Cluster.map` in other threads, which get ClosedError.
+    A worker omits the latter, because its own node may have them. Calls of `Cluster.map` in other
+    threads get ClosedError.
     """
     if scheduler.foreign:
         return
     own = [one for one in list(executors.get()) if one.scheduler is scheduler]
-    submitters = [*own, *shared]
+    submitters = own if attached.own() is not None else [*own, *scheduler.submitters]
     futures = [future for one in submitters for future in one.futures.copy()]
     awaited = [future for future in futures if not future._has_timed_out]
     maps = [results for one in own for results in one.maps.copy()]
@@ -70,8 +70,8 @@ def _finish_before_exit() -> None:
     try:
         for cluster in clusters:
             cluster._finish_tasks()
-        for scheduler in {submitter.scheduler for submitter in submitters}:
-            finish_tasks(scheduler, ())
+        for scheduler in unfinished | {submitter.scheduler for submitter in submitters}:
+            finish_tasks(scheduler)
         for submitter in submitters:
             submitter.callbacks.close()
     except KeyboardInterrupt:

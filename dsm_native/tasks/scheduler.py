@@ -107,6 +107,7 @@ RETRY_INTERVAL_S = 0.0005  # between those attempts
 JOIN_TIMEOUT_S = 5.0
 
 _schedulers: WeakSet[Scheduler] = WeakSet()
+unfinished: set[Scheduler] = set()  # keeps those with tasks alive, also without their `Cluster`
 
 
 def _mark_foreign() -> None:
@@ -154,6 +155,7 @@ class Scheduler:
         self.processes = processes
         self._subtasks = subtasks
         self.busy: set[Any] = set()  # keeps executors with unfinished maps alive
+        self.submitters: WeakSet[Any] = WeakSet()  # those of `Cluster.submit`
         self._depth = depth
         self.channels: list[WorkerChannel] = []  # by node id, including removed nodes
         self._backlog = Backlog()
@@ -196,6 +198,7 @@ class Scheduler:
         self._wakeup.over = True
         self._wakeup.wake_second()
         self._collector.join(JOIN_TIMEOUT_S)
+        unfinished.discard(self)
         self._copy_shared_results()
 
     def _copy_shared_results(self) -> None:
@@ -279,6 +282,7 @@ class Scheduler:
                 error = KeyboardInterrupt("the map was interrupted by its caller")
                 tasks.receiver.withdraw(self.channels[latest.channel], latest, error)
             raise
+        unfinished.add(self)
         if not feed_common(self._backlog, self.channels, self._wakeup):
             self._dispatcher.feed()
             for node in self.processes.retired():
@@ -409,7 +413,9 @@ class Scheduler:
         # Checking the nodes takes system calls for each, so a flow of results does not repeat it.
         checks_nodes = changes != self._checked_changes or time.monotonic() >= self._check_at
         if checks_nodes:
-            has_tasks = bool(self._backlog) or any(one.in_flight for one in self.channels)
+            unfinished.discard(self)  # first, because another thread may be submitting
+            if has_tasks := bool(self._backlog) or any(one.in_flight for one in self.channels):
+                unfinished.add(self)
             self.processes.check_processes(has_tasks)
             self._follow_nodes()
             self._checked_changes, self._check_at = changes, time.monotonic() + CHECK_INTERVAL_S
@@ -596,4 +602,5 @@ def _collect(reference: weakref.ref[Scheduler], wakeup: Wakeup) -> None:
             raise
         del scheduler
         wakeup.wait(changes, slices)
+    unfinished.discard(scheduler)
     wakeup.release()

@@ -8,7 +8,7 @@ import pytest
 from processes import run
 
 PROGRAM = """
-import atexit, os, pathlib, signal, sys, threading, time
+import atexit, gc, os, pathlib, signal, sys, threading, time
 import dsm_native as dsm
 def save(number):
     time.sleep(0.02)
@@ -36,6 +36,8 @@ except TimeoutError: pass
         "with dsm.Cluster(nodes=1) as owned: results = owned.executor().map(save, range(5))",
         "cluster.map(abs, [1]); atexit.register(save_all, cluster)",
         GIVE_UP + "save_all(cluster)",
+        "save_all(dsm.Cluster(nodes=1)); gc.collect()",
+        "save_all(dsm.Cluster(nodes=1).executor()); gc.collect()",
     ],
 )
 def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
