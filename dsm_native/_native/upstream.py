@@ -10,7 +10,6 @@ These patches need no private name: `os._exit`, the pickler and resource tracker
 Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself, and
 those that show a wait for a future. It gives a future with a large result the field `_dsm_claim`.
 It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwise uses pickle.
-The measure of a copy recognizes numpy's `_frombuffer` in a pickle, and otherwise tracks buffers.
 CPython's private C functions have no fallback, so a build fails without them. They are declared in
 free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi. The exception is
 `_PyParkingLot_AfterFork`, which forks.pyx calls only if it exists. The import lock of `_imp` has
