@@ -457,7 +457,7 @@ def test_call_holds_its_arguments_also_if_the_caller_changes_them(manager):
 
 
 def test_retried_call_finds_its_argument_and_returns_it(manager):
-    with FORK.Pool(1) as pool:
+    with FORK.Pool(1, retries=1) as pool:
         items = pool.apply(die_once, [manager.list()])
         assert items[:] == [0, 1]
     number = items._number
