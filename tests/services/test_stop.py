@@ -151,7 +151,7 @@ def test_stop_logs_no_warning_although_the_guard_responds_last(unit, name):
 import logging
 logging.basicConfig(level="INFO")
 with dsm.open(name, nodes=1, stripes=16) as cluster:
-    cluster.actor(dict, name="model").clear().result()
+    cluster.actor(dict, name="model", restart=True).clear().result()
     cluster.submit(abs, 1).result()
     unit.SIGNAL_SPREAD_S = 60  # however slow this machine is
     await_stop()
