@@ -13,7 +13,6 @@ from processes import TIMEOUT_S, await_exit, environment, run
 
 import dsm_native as dsm
 from dsm_native._lifetime import limits
-from dsm_native.cli.service import stop
 
 LIBRARY = """
 import gzip, pathlib
@@ -139,17 +138,14 @@ def test_effects_of_an_exit(name, tmp_path, route):
         words = [sys.executable, "job.py", name]
         options = {"cwd": tmp_path, "stdout": output, "stderr": log, "timeout": 3 * TIMEOUT_S}
         status = subprocess.run(words, env=environment(), check=False, **options).returncode
-    is_unsaved = route == "SIGTERM"  # no other process can save that worker's cache
-    assert status == (-9 if KILL in source else is_unsaved), (tmp_path / "log").read_text()
-    if is_unsaved:
-        stop(name, checkpoint=False)
+    assert status == (-9 if KILL in source else 0), (tmp_path / "log").read_text()
     if route == "client is killed":
         with mock.patch.multiple(limits, BUSY_S=TIMEOUT_S, EXIT_S=TIMEOUT_S):
             dsm.open(name).close()
     await_exit(*map(int, (tmp_path / "pids").read_text().split()))
     assert {*READERS} - list_effects(tmp_path) <= {*lacks.split()}
-    if route == "SIGTERM":  # it takes no step
-        assert list_effects(tmp_path) <= {"cache"}
+    if route == "SIGTERM":  # it only flushes
+        assert list_effects(tmp_path) == {"cache"}
     else:
         assert not (tmp_path / "log").read_text()
     if "'data" in source:
