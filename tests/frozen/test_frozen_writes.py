@@ -6,6 +6,7 @@ import operator
 
 import numpy as np
 import pytest
+from forced_writes import add_at
 from processes import run
 
 import dsm_native as dsm
@@ -17,7 +18,7 @@ def test_write_of_a_task_leaves_the_frozen_array(method):
     arrays = [dsm.freeze(np.zeros(length)) for length in (1, 1000, 1_000_000)]
     arrays.append(dsm.freeze({"counts": np.zeros(100_000)})["counts"])
     with mp.get_context(method).Pool(1) as pool:
-        pool.starmap(np.add.at, [(array, [0, -1], 5) for array in arrays])
+        pool.starmap(add_at, [(array, [0, -1], 5) for array in arrays])
     assert not any(array.any() for array in arrays)
 
 
@@ -27,14 +28,14 @@ def test_write_hides_no_array_that_is_frozen_later():
         for number in range(1, 20):
             arrays.append(array := dsm.freeze(np.full(2, number)))
             assert array[0] == pool.apply(operator.getitem, (array, 0)) == number
-            np.add.at(array, [0], 100)
-            pool.apply(np.add.at, (array, [0], 100))
+            add_at(array, [0], 100)
+            pool.apply(add_at, (array, [0], 100))
 
 
 def test_write_of_the_creator_does_not_reach_a_running_worker():
     array = dsm.freeze(np.zeros(100_000))
     with mp.get_context("fork").Pool(1) as pool:
-        np.add.at(array, [0], 5)
+        add_at(array, [0], 5)
         assert pool.apply(np.sum, [array]) == 0
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import pickle
 from pathlib import Path
 
 import numpy as np
 import pytest
+from forced_writes import add_at
 from processes import run
 
 import dsm_native as dsm
@@ -33,7 +35,7 @@ def test_write_to_a_view_leaves_the_stored_value(shared, region, wrapper, length
     wrap, unwrap = WRAPPERS[wrapper]
     for store in region, shared.cache("viewed"):
         store["counts"] = wrap(np.zeros(length))
-        np.add.at(counts := unwrap(store.view("counts")), [0, -1], 5)
+        add_at(counts := unwrap(store.view("counts")), [0, -1], 5)
         assert counts[0] == 5
         assert not unwrap(store["counts"]).any()
         del counts
@@ -45,7 +47,7 @@ def test_write_to_a_view_leaves_the_stored_value(shared, region, wrapper, length
 def test_changed_view_of_a_frozen_container_is_not_corrupt(region):
     region["rows"] = dsm.freeze([np.full(1000, number) for number in range(50)])
     rows = region.view("rows")
-    np.add.at(rows[7], np.arange(1000), 100)
+    add_at(rows[7], np.arange(1000), 100)
     assert [row[-1] for row in rows][6:9] == [6, 107, 8]
     assert pickle.loads(pickle.dumps(rows))[7][0] == 107
     with mp.Pool(1) as pool:
@@ -71,7 +73,7 @@ def test_writes_to_dropped_views_do_not_accumulate(name):
         cluster.default.put_many(dict.fromkeys(keys, np.zeros(4 * MIB, "u1")))
         ballast = []
         for key in keys:
-            np.add.at(cluster.default.view(key), np.arange(0, 4 * MIB, 4096), 1)
+            add_at(cluster.default.view(key), np.arange(0, 4 * MIB, 4096), 1)
             ballast.append(os.urandom(1) * (20 * MIB))  # stands for the pages of a larger value
         assert count_mappings(name) < len(keys)
 
@@ -79,7 +81,8 @@ def test_writes_to_dropped_views_do_not_accumulate(name):
 def test_views_and_frozen_values_do_not_count_toward_memory_limit(name):
     def read(frozen):
         view, own = dsm.current().default.view("table"), dsm.freeze(frozen)
-        return float(view[-1] + own[-1]), len(bytearray(4 * MIB))
+        private = mmap.mmap(-1, 4 * MIB, mmap.MAP_PRIVATE)  # an allocator may reserve far more
+        return float(view[-1] + own[-1]), len(private)
 
     def allocate(size):
         _view = dsm.current().default.view("table")
