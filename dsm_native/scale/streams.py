@@ -330,7 +330,8 @@ class Stream:
             count = count_chunks(run)
             if not is_of_input:
                 self._unreported += self._count_items(start, count)
-                run = self._place_failure(start, run) if isinstance(run, Failure) else run  # noqa: PLW2901
+                if isinstance(run, Failure):
+                    run = self._place_failure(start, run)  # noqa: PLW2901
             if isinstance(run, Failure) and self._block > 1:
                 self._first_failures.setdefault(start // self._block, start)
             if self._is_wanted:

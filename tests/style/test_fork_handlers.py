@@ -41,6 +41,7 @@ HANDLERS = {
         "tasks/deputies.py",
         "tasks/scheduler.py",
     ],
+    "the child must save its writes at `os._exit`": ["_native/upstream.py"],
     "another library owns the state": ["cluster/cluster.py", "socketio.py"],
     "the child of a task retains the state, and other children do not": ["nodes/preparation.py"],
     "reading the pid would add a system call to each task or operation": [
