@@ -41,7 +41,12 @@ from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native.arrays.shared_views import refer
 from dsm_native.attached import default_candidates, only, own, reattach
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.nodes.thread_limits import NUMBA, build_variables, choose_default
+from dsm_native.nodes.thread_limits import (
+    NUMBA,
+    build_variables,
+    choose_default,
+    read_user_variables,
+)
 from dsm_native.shipping.mapped import reduce_array
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import Pickled, pickled
@@ -95,7 +100,9 @@ def _threads(threads: dict[str, str]) -> Iterator[None]:
     try:
         from threadpoolctl import threadpool_limits
 
-        with threadpool_limits({"openmp": int(threads[OPENMP]), "blas": int(threads[BLAS])}):
+        openmp = threads.get(OPENMP, "")
+        counts = {"openmp": openmp, "blas": threads.get(BLAS, openmp)}
+        with threadpool_limits({api: int(one) for api, one in counts.items() if one.isdecimal()}):
             yield
     finally:
         for name, count in previous.items():
@@ -335,6 +342,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         executor = self._executor = cluster.executor(**self._settings | overrides)
         explicit = self.inner_max_num_threads
         threads = build_variables(explicit or choose_default(jobs), explicit is not None)
+        if explicit is None:  # the nodes may have started before the user has set these
+            threads |= read_user_variables()
         threads.pop(NUMBA, None)  # Numba raises if it changes after its import
         if isinstance(cluster, Cluster):
             self._resources.enter_context(cluster._at_least(jobs))

@@ -38,7 +38,8 @@ with dsm.open(sys.argv[1], stripes=64) as cluster:
     assert cluster.actor(lambda: time.sleep, name="sleeper")(0.1).result() is None
     with cluster.executor(detach=True) as jobs:
         assert jobs.submit(time.sleep, 0.1).result() is None
-        jobs.submit(time.sleep, 0.1)
+        last = jobs.submit(time.sleep, 0.1)
+    assert last.result() is None  # an unread result would keep the cluster
 
     cluster.cache("pages", store=store, write="back", flush_delay=0.01)["home"] = 1
     eventually(lambda: store == {"home": 1})

@@ -38,9 +38,15 @@ def compute_share(workers: int) -> int:
     return max(1, processors() // max(1, workers))
 
 
+def read_user_variables() -> dict[str, str]:
+    """Return the thread variables that the user has set."""
+    names = {*THREADS} - engine_variables
+    return {name: value for name in names if (value := os.environ.get(name))}
+
+
 def choose_default(workers: int) -> int | None:
     """Return the most threads for each of that many workers, or None for no limit."""
-    if workers <= 1 or any(os.environ.get(name) for name in {*THREADS} - engine_variables):
+    if workers <= 1 or read_user_variables():
         return None
     return compute_share(workers)
 

@@ -9,7 +9,6 @@ NAMES = "our repr shows the object's name, not its address"
 OWNERS = "only the holding process can release a lock, so that the lock is freed when it dies"
 WORKERS = "the workers are the cluster's nodes, so an executor neither counts nor starts them"
 SUBMIT = "an unpicklable argument raises in submit(), not in result()"
-ALL = "without n_jobs, all nodes run tasks"
 ALONE = "the error fails only its own task, whereas it breaks the standard executor"
 HANDLES = "a copy of a handle refers to the same cache"
 SIZES = "a value counts as one entry or as its bytes, so there is no getsizeof"
@@ -70,10 +69,9 @@ EXCLUDED = {
     "memoize.py::LRUTest::test_need_for_rlock": BY_VALUE,
     "channels.py::test_layer?test_expiry_unread?": "a receive cleans only its own channel",
     "joblib.py::test_backend_context_manager*": PRIVATE,
-    "joblib.py::test_backend_hinting_and_constraints[[]*": ALL,
+    "joblib.py::test_backend_hinting_and_constraints[[]*": PRIVATE,
     "joblib.py::test_error_capture*": PRIVATE,
     "joblib.py::test_initializer_not_reused*": "an initializer runs once per executor and node",
-    "joblib.py::test_nested_backend_in_sequential*": ALL,
     "joblib.py::test_nested_parallelism_limit*": PRIVATE,
     "joblib.py::test_parallel_pickling": "an error from __reduce__ is not wrapped",
     "joblib.py::test_parallel_with_interactively_defined_bound_method_loky": PRIVATE,
