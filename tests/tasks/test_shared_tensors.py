@@ -65,7 +65,7 @@ def check_every_call(cluster, pool, joblib, batch, shared):
         expected = one.sum() + 2
         [result] = joblib.Parallel(2, backend="dsm_native")([joblib.delayed(increment)(one)])
         assert (result.sum(), one.sum() + 2) == (expected, expected)
-    retried = cluster.submit(increment_and_die_once, batch, cluster.default).result()
+    retried = cluster.submit(increment_and_die_once, batch, cluster.default, retries=1).result()
     assert (retried.sum(), batch.sum()) == (2, 0)
     assert cluster.default.pop("tries") == 2
 
