@@ -64,7 +64,7 @@ def visit_data(folder):
 
 def visit_tasks(folder):
     with dsm.open("tour", nodes=1, stripes=16) as cluster:
-        assert cluster.submit(die_once, folder / "task").result(60) == "retried"
+        assert cluster.submit(die_once, folder / "task", retries=1).result(60) == "retried"
         assert cluster.submit(len, bytes(3 << 20)).result(60) == 3 << 20
 
 

@@ -38,7 +38,7 @@ def exhaust_memory_in(executor):
 ACTIONS = {
     "/add": add_orders,
     "/count": count_orders,
-    "/exhaust-node": lambda: exhaust_memory_in(cluster.executor()),
+    "/exhaust-node": lambda: exhaust_memory_in(cluster.executor(retries=1)),
     "/exhaust-pool": lambda: exhaust_memory_in(mp.ProcessPoolExecutor(1, retries=1)),
     "/exhaust-limited": lambda: exhaust_memory_in(mp.ProcessPoolExecutor(1, memory_limit="50M")),
 }
