@@ -68,7 +68,9 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(page, name, tmp_path):
                 [sys.executable, program], cwd=tmp_path, env=environment(),
                 capture_output=True, text=True, timeout=100, check=False,
             )  # fmt: skip
-        assert (ran.returncode, LATE_HEARTBEAT.sub("", ran.stderr)) == (0, "")
+        logged = r"task 500 .* SIGKILL.* runs again.*\n" if "map(visit" in source else ""
+        assert ran.returncode == 0, ran.stderr
+        assert re.fullmatch(logged, LATE_HEARTBEAT.sub("", ran.stderr)), ran.stderr
         output += ran.stdout
     assert output == "".join(blocks(page, "text"))
     await_removal(name)
