@@ -99,12 +99,13 @@ def test_views_and_frozen_values_do_not_count_toward_memory_limit(name):
                 limited.submit(allocate, 100 * MIB).result()
 
 
+@pytest.mark.needs(files=8192)
 def test_child_without_a_slot_retains_its_views(name):
     ended = run(f"""
 import os, resource, numpy as np, dsm_native as dsm
 from dsm_native._native.cluster.handle import Handle
 resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
-with dsm.open({name!r}, replication_factor=1, stripes=64) as cluster:
+with dsm.open({name!r}, nodes=1, stripes=64, segment_bytes="64m") as cluster:
     cluster["key"], others = np.ones(100_000), []
     try:
         while True:
