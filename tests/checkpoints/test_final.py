@@ -65,14 +65,21 @@ def test_signal_handler_that_closes_and_exits_during_the_checkpoint(saving, monk
         saving.close()
 
 
-def test_backing_store_may_wait_for_another_thread_that_closes(saving):
+def test_backing_store_may_wait_for_another_thread_that_closes(saving, name, tmp_path):
+    saved = {}
+
     def save(*_):
         with ThreadPoolExecutor(1) as other:
-            other.submit(saving.close).result(TIMEOUT_S)
+            other.submit(saving.close).exception(TIMEOUT_S)
 
     saving.cache("pages", save=save, write="back", flush_delay=3600)["key"] = 1
     with contextlib.suppress(dsm.ClosedError):  # the flush cannot record its success
         saving.close()
+    # The value is in the cluster, or in the checkpoint of a cluster that restores itself.
+    restoring = {"checkpoint_path": tmp_path, "checkpoint_interval": 3600, "restore": True}
+    with dsm.open(name, **({} if segments_of(name) else restoring)) as held:
+        held.cache("pages", save=saved.__setitem__, write="back").flush()
+    assert saved == {"key": 1}
 
 
 DAEMON = """
