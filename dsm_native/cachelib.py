@@ -54,7 +54,8 @@ class Cache(BaseCache):
         cluster: The name of the cluster. Required.
         default_timeout: Seconds until a value expires, as a number, a string such as "300" or a
             timedelta. 0 means never.
-        ignore_delete_many_errors: Refused. Flask-Caching passes it, and withholds CACHE_KEY_PREFIX.
+        ignore_delete_many_errors: `delete_many` has no such errors. It needs a `key_prefix`,
+            because Flask-Caching passes it and withholds CACHE_KEY_PREFIX.
         key_prefix: Each prefix has a separate cache, with its own bound. A function is called for
             each operation, for example to return the current tenant. Such prefixes share one cache
             and its bound.
@@ -72,17 +73,17 @@ class Cache(BaseCache):
         self,
         cluster: str | None = None,
         default_timeout: Any = 300,
-        ignore_delete_many_errors: None = None,
+        ignore_delete_many_errors: bool | None = None,
         *,
         key_prefix: KeyPrefix = None,
         threshold: int = 0,
         **options: Any,
     ) -> None:
-        if ignore_delete_many_errors is not None:
+        if ignore_delete_many_errors is not None and key_prefix is None:
             raise UsageError(
-                "cannot use dsm_native.cachelib.Cache with ignore_delete_many_errors or as the "
-                "backend of Flask-Caching, which gives it no CACHE_KEY_PREFIX; omit that argument, "
-                'or set CACHE_TYPE = "dsm_native.flask.Cache"'
+                "cannot use dsm_native.cachelib.Cache as the backend of Flask-Caching, which gives "
+                'it no CACHE_KEY_PREFIX; set CACHE_TYPE = "dsm_native.flask.Cache". Elsewhere, '
+                'pass key_prefix="" with ignore_delete_many_errors'
             )
         super().__init__(default_timeout)
         self.key_prefix = key_prefix if callable(key_prefix) else str(key_prefix or "")

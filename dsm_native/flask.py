@@ -32,6 +32,4 @@ class Cache(cachelib.Cache, BaseCache):
         cls, app: Any, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]
     ) -> Self:
         """Create the backend from an application's configuration. Flask-Caching calls this."""
-        options = {"key_prefix": config.get("CACHE_KEY_PREFIX"), **kwargs}
-        options.pop("ignore_delete_many_errors", None)  # `delete_many` has no such errors
-        return cls(*args, **options)
+        return cls(*args, **{"key_prefix": config.get("CACHE_KEY_PREFIX") or "", **kwargs})

@@ -59,7 +59,8 @@ def stop_first(*args):
     return original(*args)
 
 setattr(node, step, stop_first)
-node.main([name, "0", "-1"])
+sys.argv[1:] = name, "0", "-1"
+node.main()
 """
 
 

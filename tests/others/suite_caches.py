@@ -25,7 +25,7 @@ class TestCachelib(cachelib_tests.common.CommonTests, cachelib_tests.has.HasTest
                    cachelib_tests.clear.ClearTests):  # fmt: skip
     @staticmethod
     def cache_factory(**options):
-        cache = Cache(ours.OPENED, **options)
+        cache = Cache(ours.OPENED, key_prefix="", **options)
         cache.clear()
         return cache
 
