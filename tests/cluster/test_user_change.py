@@ -295,7 +295,7 @@ def test_residents_and_the_guard_drop_root_and_can_still_print_and_save():
 import psutil
 saved = os.environ["TMPDIR"] + "/saved"
 cluster = dsm.open("shop", 2, data_dir=saved, checkpoint_interval=999)
-actor = cluster.actor(lambda: os.getresuid, name="model")
+actor = cluster.actor(lambda: os.getresuid, name="model", restart=True)
 job = cluster.executor(detach=True).submit(time.sleep, 999)
 
 def work():

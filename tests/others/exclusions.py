@@ -66,6 +66,7 @@ EXCLUDED = {
     "memoize.py::LRUTest::test_lru_hash_only_once": BY_VALUE,
     "memoize.py::LRUTest::test_lru_method": BY_VALUE,
     "memoize.py::LRUTest::test_lru_type_error": BY_VALUE,
+    "memoize.py::LRUTest::test_lru_with_types": "f(3) and f(x=3) are one call",
     "memoize.py::LRUTest::test_need_for_rlock": BY_VALUE,
     "channels.py::test_layer?test_expiry_unread?": "a receive cleans only its own channel",
     "joblib.py::test_backend_context_manager*": PRIVATE,
