@@ -159,7 +159,10 @@ def test_exceptions_with_a_custom_init_are_preserved(pool):
     with pytest.raises(PairError, match="one and 2") as caught:
         pool.map(raiser, [1])
     assert (caught.value.left, caught.value.right) == ("one", 2)
-    assert caught.value.__notes__ == ["seen by nobody"]
+    assert caught.value.__notes__ == [
+        "seen by nobody",
+        "raised for item 0 of the map, counted from 0",
+    ]
     assert isinstance(caught.value.__cause__, RemoteTraceback)
 
 
