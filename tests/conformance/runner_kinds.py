@@ -48,7 +48,7 @@ class Servant:
 @contextlib.contextmanager
 def open_actor(name, workers, **settings):
     with dsm.open(name, nodes=workers) as cluster:
-        yield cluster.actor(Servant, kwargs=settings).run
+        yield cluster.actor(Servant, kwargs=settings, restart=True).run
 
 
 @contextlib.contextmanager
