@@ -28,18 +28,6 @@ def test_a_task_refuses_a_region_that_does_not_place_it(shared, region):
     assert shared.submit(total, 2024, near="key", region=region).result() == "north 2024"
 
 
-async def ignore(_):
-    pass
-
-
-def test_callbacks_that_would_never_be_awaited_are_refused(shared, label):
-    with pytest.raises(dsm.UsageError, match="async def"):
-        shared.subscribe(ignore)
-    with pytest.raises(dsm.UsageError, match="async def"):
-        shared.region(label, consistency="eventual", conflict=ignore)
-    assert label not in shared.regions
-
-
 @pytest.mark.parametrize("metric", ["Counter", "Gauge", "Summary", "Histogram", "Info"])
 def test_a_metric_refuses_unknown_keywords(metric):
     with pytest.raises(TypeError, match="labelname"):

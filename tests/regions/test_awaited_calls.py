@@ -433,14 +433,13 @@ class Callback:
     __call__ = callback
 
 
-def test_async_resolver_logs_one_warning(linked, label, caplog):
-    linked.region(f"{label}-plain", consistency="eventual", conflict=max)
-    for _ in range(2):
+def test_async_resolver_is_refused(linked, label):
+    with pytest.raises(dsm.UsageError, match="async def"):
         linked.region(label, consistency="eventual", conflict=callback)
-    assert caplog.text.count("is an `async def`") == 1
+    assert label not in linked.regions
 
 
-@pytest.mark.parametrize("function", [callback, partial(callback), Callback(), id])
-def test_async_subscriber_logs_a_warning(linked, caplog, function):
-    linked.subscribe(function).close()
-    assert caplog.text.count("is an `async def`") == (function is not id)
+@pytest.mark.parametrize("function", [callback, partial(callback), Callback()])
+def test_async_subscriber_is_refused(linked, function):
+    with pytest.raises(dsm.UsageError, match="async def"):
+        linked.subscribe(function)
