@@ -196,7 +196,7 @@ def test_long_tasks_are_traced_with_the_time_that_they_waited(cluster):
 
     cluster.map(work, [0.05])
     cluster.map(time.sleep, [0.05])
-    with pytest.raises(ValueError, match="^$"):
+    with pytest.raises(ValueError, match="raised for item 0"):
         cluster.map(fail, [1])
 
     def traced():
