@@ -450,7 +450,7 @@ class Application:
         self,
         max_workers: Count | None = None,
         *,
-        retries: Count = 0,
+        retries: Count | None = None,
         task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
