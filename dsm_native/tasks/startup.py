@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 # `submit` and `map` need these. Neither a signal handler nor a forked child may find them half
 # imported, so they are imported here, by the thread that creates the scheduler.
 import dsm_native._base.progress
+import dsm_native._base.worker_logs
 import dsm_native.tasks.executor
 import dsm_native.tasks.finishing  # noqa: F401
 from dsm_native._base.stale_segments import detached

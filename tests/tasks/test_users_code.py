@@ -262,3 +262,14 @@ def test_a_waiting_thread_wakes_if_the_collector_takes_its_result(shared, monkey
     future = shared.submit(type(gate).wait, gate)
     assert future.result() is True
     assert woken == [True]
+
+
+def test_first_tasks_import_nothing_that_a_handler_could_find_half_done():
+    result = run("""
+import sys, dsm_native as dsm
+with dsm.Cluster(nodes=1, stripes=64) as cluster:
+    before = set(sys.modules)
+    cluster.submit(abs, -1).result(), cluster.map(abs, [1])
+    print(*set(sys.modules) - before)
+""")
+    assert (result.stdout, result.stderr) == ("\n", "")
