@@ -57,7 +57,8 @@ def test_all_jobs_run_by_default_and_name_existing_targets(run_ci):
     assert (status, list(results), list_failed(results)) == (0, ["setup", *JOBS, "leftovers"], [])
     arguments = " ".join(call.partition(" make ")[2].partition("=")[0] for call in calls)
     used = {word for word in arguments.split() if re.fullmatch(r"[a-z][a-z-]*", word)}
-    listed = re.findall(r"^## .*?: (.*?):", (ROOT / "Makefile").read_text(), re.M)
+    rules = re.findall(r"^([a-z][a-z -]*):", (ROOT / "Makefile").read_text(), re.M)
+    listed = " ".join(rules).split()
     assert {"tools", "test", "test-rest", "tsan"} <= used <= set(listed)
 
 
