@@ -24,9 +24,10 @@ def use_cluster():
 
 def use_pools():
     import dsm_native.mp
-    for module in (dsm, dsm.mp.get_context("fork")):
-        with module.Pool(1) as pool:
-            assert pool.map(double, [1, 2]) == [2, 4]
+    with dsm.mp.get_context("fork").Pool(1) as pool:
+        assert pool.map(double, [1, 2]) == [2, 4]
+    with dsm.Cluster(1, stripes=16) as cluster, dsm.Pool(cluster=cluster) as pool:
+        assert pool.map(double, [1, 2]) == [2, 4]
 """
 
 
