@@ -128,19 +128,18 @@ def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
         load, killed = Load(address), []
         try:
             eventually(lambda: answers(address), "it answers", 60)
-            with dsm.open(name) as cluster:
+            with dsm.open(name) as cluster:  # the kills may leave no worker for a moment
                 before = cluster["hits"]
-            for thread in load.threads:
-                thread.start()
-            for _ in range(3):
-                enough = load.answered + ANSWERS
-                eventually(lambda enough=enough: load.answered > enough, "it goes on", 60)
-                killed.append(next(pid for pid in load.pids[::-1] if pid not in killed))
-                os.kill(killed[-1], signal.SIGKILL)
-            load.enough = load.answered + ANSWERS
-            for thread in load.threads:
-                thread.join()
-            with dsm.open(name) as cluster:
+                for thread in load.threads:
+                    thread.start()
+                for _ in range(3):
+                    enough = load.answered + ANSWERS
+                    eventually(lambda enough=enough: load.answered > enough, "it goes on", 60)
+                    killed.append(next(pid for pid in load.pids[::-1] if pid not in killed))
+                    os.kill(killed[-1], signal.SIGKILL)
+                load.enough = load.answered + ANSWERS
+                for thread in load.threads:
+                    thread.join()
                 hits = cluster["hits"] - before
                 assert load.answered <= hits <= load.answered + load.failed
             if server != "uvicorn":
@@ -155,8 +154,7 @@ def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
 def await_workers(gunicorn, folder, count, killed=()):
     """Wait until all workers have started.
 
-    A starting worker can miss the signal to stop. Gunicorn then kills it, and the cluster waits a
-    minute for the successors of killed processes.
+    A starting worker can miss the signal to stop. Gunicorn then kills it only after a timeout.
     """
 
     def are_ready():
