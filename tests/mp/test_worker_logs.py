@@ -69,6 +69,7 @@ if __name__ == "__main__":
     with mp.Manager() as manager, open_pool(use_queue, queue := manager.Queue()) as pool:
         pool.apply(logging.error, ["by its queue"])
         logging.root.handle(queue.get())
+        pool.close(), pool.join()  # the manager would log a worker that is killed as it attaches
     assert read("own.log") == ["by its own handler", "by its queue"]
 """
 OWN_CLASS = """
