@@ -77,7 +77,8 @@ def is_installed(name: str, path: str | None) -> bool:
         return package == "dsm_native"
     if not isinstance(path, str):
         return package in sys.stdlib_module_names or package in sys.builtin_module_names
-    return path.startswith(_STANDARD_FOLDER) or "/site-packages/" in path or "/dist-pack" in path
+    is_in_packages = "/site-packages/" in path or "/dist-packages/" in path
+    return is_in_packages or path.startswith(_STANDARD_FOLDER)
 
 
 def _read_attributes(value: Any) -> dict[str, Any]:

@@ -288,3 +288,11 @@ def test_other_version_of_python_keeps_the_file_if_the_source_matches(
     dsm.open_frozen("t", build=module.main)
     monkeypatch.undo()
     assert len(module.runs) == is_edited_after_import
+
+
+def test_only_the_folders_of_installers_mark_a_library():
+    from dsm_native._frozen.fingerprint import is_installed
+
+    folders = "site-packages", "dist-packages", "dist-packer", "my-site-packages"
+    found = [is_installed("shop", f"/srv/{folder}/shop.py") for folder in folders]
+    assert found == [True, True, False, False]
