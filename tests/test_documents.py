@@ -24,12 +24,12 @@ from processes import ROOT, await_removal, environment
 import dsm_native as dsm
 from dsm_native import cli, prometheus, testing
 from dsm_native.health.metrics import exposition
-from dsm_native.regions.region import DirectRegion
 
 README = ROOT / "README.md"
-PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}
-METRIC = ("docs/reference/metrics.md", "Counter")  # there it is the metric, not the named counter
+PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/*.md")]}
 README_LINES_MAX = 220
+KILL_REPORT = re.compile(r"^.*\bSIGKILL\b.*\n", re.M)  # logged when an example kills a worker
+PROGRESS_BAR = re.compile(r"^.* \[\d\d:\d\d[<,].*\n", re.M)
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 
 
@@ -68,9 +68,9 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(page, name, tmp_path):
                 [sys.executable, program], cwd=tmp_path, env=environment(),
                 capture_output=True, text=True, timeout=100, check=False,
             )  # fmt: skip
-        logged = r"task 500 .* SIGKILL.* runs again.*\n" if "map(visit" in source else ""
         assert ran.returncode == 0, ran.stderr
-        assert re.fullmatch(logged, LATE_HEARTBEAT.sub("", ran.stderr)), ran.stderr
+        logged = PROGRESS_BAR.sub("", LATE_HEARTBEAT.sub("", ran.stderr))
+        assert (KILL_REPORT.sub("", logged) if "kill" in source.lower() else logged).strip() == ""
         output += ran.stdout
     assert output == "".join(blocks(page, "text"))
     await_removal(name)
@@ -94,7 +94,7 @@ def test_the_commands_of_a_page_work(page, name):
     await_removal(name)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/start.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
 def test_the_first_pages_can_be_typed_at_the_prompt(page):
     """At the prompt, a block must end with an empty line and must not contain one."""
     typed = ""
@@ -104,13 +104,10 @@ def test_the_first_pages_can_be_typed_at_the_prompt(page):
 
 def test_every_page_can_be_reached():
     """Each page is listed in a table of contents."""
-    listed = {"docs/index.md"}
-    for path in PAGES.values():
-        for contents in re.findall(r"^```\{toctree\}\n(.*?)^```$", path.read_text(), re.M | re.S):
-            for entry in re.findall(r"^[^:\s].*$", contents, re.M):
-                found = path.parent.glob(f"{entry}.md")
-                listed |= {one.relative_to(ROOT).as_posix() for one in found}
-    assert listed == {page for page in PAGES if page.startswith("docs/")}
+    index = PAGES["docs/index.md"].read_text()
+    contents = "".join(re.findall(r"^```\{toctree\}\n(.*?)^```$", index, re.M | re.S))
+    listed = re.findall(r"^(?:[^:\n]*<)?([\w-]+)(?:\.md)?>?$", contents, re.M)
+    assert {"index", *listed} - {"self"} == {path.stem for path in ROOT.glob("docs/**/*.md")}
 
 
 def test_links_lead_somewhere():
@@ -129,7 +126,8 @@ def test_links_lead_somewhere():
 
 def test_each_place_that_deletes_data_names_existing_tests():
     sources = "".join(path.read_text() for path in ROOT.glob("tests/*/test_*.py"))
-    rows = re.findall(r"^\| (?!Place|---).*", (ROOT / "docs/deletion.md").read_text(), flags=re.M)
+    page = PAGES["docs/saving.md"].read_text()
+    rows = "".join(re.findall(r"^\| Place \|.*\n.*\n((?:\|.*\n)+)", page, re.M)).splitlines()
     assert rows
     for row in rows:
         tests = re.findall(r"test_\w+", row.partition("<!--")[2])
@@ -145,9 +143,10 @@ def test_files_that_the_documents_name_exist():
             assert (ROOT / named).exists() or "results/" in named, f"{page}: {named}"
 
 
-@pytest.mark.parametrize("page", ["architecture", "development", "one-call", "segment-format"])
-def test_sources_that_a_page_names_without_their_folder_exist(page):
-    named = re.findall(r"\b(?!test_)\w+\.(?:[ch]|pyx?|pxd)\b", PAGES[f"docs/{page}.md"].read_text())
+def test_sources_that_the_internals_name_without_their_folder_exist():
+    pages = [PAGES["docs/internals.md"], *ROOT.glob("csrc/**/*.md")]
+    text = "".join(path.read_text() for path in pages)
+    named = re.findall(r"\b(?!test_)\w+\.(?:[ch]|pyx?|pxd)\b", text)
     there = {
         path.name
         for top in ("csrc", "dsm_native", "scripts", "tests")
@@ -168,23 +167,24 @@ def test_names_that_the_documents_use_exist(cluster):
     core = "".join(path.read_text() for path in ROOT.glob("csrc/*/*.[ch]"))
     core += expose_every_metric(cluster)  # metrics have the same prefix
     known = {name: getattr(dsm, name) for name in dsm.__all__}
-    known |= {"dsm": dsm, "cluster": dsm.Cluster, "Region": DirectRegion}
+    known |= {"dsm": dsm, "cluster": dsm.Cluster, "Region": type(cluster.default)}
     for page, path in PAGES.items():
         spans = " ".join(re.findall(r"`([^`\n]+)`", path.read_text()))
         for name in re.findall(r"\bdsm_(?!native)\w+", spans):
             assert re.search(rf"\b{name}\b", core), f"{page}: {name}"
         for owner, name in re.findall(r"\b(\w+)\.([a-z]\w+)\b(?!\.)", spans):
             if owner in known and name != "py":
-                found = getattr(prometheus, owner) if (page, owner) == METRIC else known[owner]
-                fields = getattr(found, "__dataclass_fields__", ())
-                assert name in fields or hasattr(found, name), f"{page}: {owner}.{name}"
+                members = [*dir(known[owner]), *getattr(known[owner], "__dataclass_fields__", ())]
+                if owner in prometheus.__all__:  # `Counter` is also a metric
+                    members += dir(getattr(prometheus, owner))
+                assert name in members or hasattr(known[owner], name), f"{page}: {owner}.{name}"
         for name in re.findall(r"\b[A-Z]\w+Error\b", spans):
             places = (dsm, builtins, testing, multiprocessing.pool, concurrent.futures)
             assert any(hasattr(place, name) for place in places), f"{page}: {name}"
 
 
 def test_every_command_and_option_is_documented():
-    page = PAGES["docs/commands.md"].read_text()
+    page = PAGES["docs/operations.md"].read_text()
     (commands,) = cli._parser()._subparsers._group_actions
     for name, parser in commands.choices.items():
         assert re.search(rf"^\| `dsm {name}\b", page, re.M), name
@@ -193,7 +193,7 @@ def test_every_command_and_option_is_documented():
 
 
 def test_every_public_name_is_in_the_reference():
-    reference = "".join(path.read_text() for path in (ROOT / "docs/api").glob("*.md"))
+    reference = PAGES["docs/api.md"].read_text()
     documented = set(
         re.findall(r"^\.\. (?:auto\w+|py:class|py:data):: dsm_native\.([\w.]+)", reference, re.M)
     )
@@ -211,10 +211,9 @@ def test_the_readme_starts_with_the_commands():
 
 
 def test_the_readme_links_every_guide():
-    """Only the appendices of the internals are left to the site's own contents."""
-    linked = set(re.findall(r"\]\((docs/[\w-]+\.md)\)", README.read_text()))
+    linked = set(re.findall(r"\]\((docs/[\w-]+\.md)[#)]", README.read_text()))
     unlinked = {path.stem for path in ROOT.glob("docs/*.md") if f"docs/{path.name}" not in linked}
-    assert unlinked <= {"index", "changelog", "one-call", "conformance", "mutations"}
+    assert unlinked <= {"changelog"}  # it includes CHANGELOG.md
 
 
 def test_the_published_measurements_are_those_of_the_last_run():
