@@ -5,8 +5,8 @@ import signal
 
 import dsm_native as dsm
 
-cluster = dsm.open("shop")  # join the cluster with this name, or create it
-pages = cluster.region("pages")  # a dict that all processes share
+cluster = dsm.Cluster()  # private to this program, and removed at its exit
+pages = cluster.region("pages")  # a dict that all its processes share
 
 
 def visit(number):  # runs in worker processes, on all CPUs
