@@ -339,6 +339,7 @@ _hooks.register("publish_main_names", lambda: _import("shipping.definitions").pu
 _hooks.register("frozen_images", lambda: _import("_frozen.images"))
 _hooks.register("frozen_pickles", lambda: _import("_frozen.unpickling"))
 _hooks.register("sessions", lambda: _import("regions.sessions"))
+_hooks.register("start_standby", lambda: _import("cluster.standby").start_standby)
 _hooks.register("saved caches", lambda: _import("cache.restoring"))
 _hooks.register("saved tasks", lambda: _import("residents.restoring"))
 _hooks.register("open", lambda: _import("cluster.opening").open)

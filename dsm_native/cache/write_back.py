@@ -21,6 +21,7 @@ from dsm_native import attached
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._lifetime import header
+from dsm_native._native import hooks
 from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import Entry
 from dsm_native._native.cluster.handle import Handle
@@ -42,7 +43,6 @@ from dsm_native.exceptions import (
     VersionConflictError,
 )
 from dsm_native.nodes.lifetimes import ensure_guard
-from dsm_native.nodes.standby import start_standby
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.region import Key, Value
 from dsm_native.sync.locks import Lock
@@ -221,14 +221,9 @@ class WriteBackCache(Cache[Key, Value]):
         """
         if _standbys.peek(self._handle, self.name) or isinstance(self._settings.store, dict):
             return
-        from dsm_native.shipping.global_generators import allowing_copies
-        from dsm_native.shipping.pickling import pickled
-
-        program = os.path.join(os.path.dirname(__file__), "standby.py")
+        start_standby = hooks.resolve("start_standby")
         with contextlib.suppress(Exception):  # from pickling the user's objects, or from the kernel
-            with allowing_copies():
-                settings = pickled(self._settings._asdict())
-            standby = start_standby(self._handle, program, settings, self.name)
+            standby = start_standby(self._handle, self.name, self._settings._asdict())
             _standbys.set(self._handle, standby, self.name)
 
     def _suspend(self) -> None:

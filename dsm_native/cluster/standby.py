@@ -6,7 +6,7 @@ import contextlib
 import fcntl
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing
@@ -15,19 +15,19 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.nodes.launch import environment, interpreter, start_process
 from dsm_native.nodes.process_tags import write_tag
+from dsm_native.shipping.global_generators import allowing_copies
+from dsm_native.shipping.pickling import pickled
 
 if TYPE_CHECKING:
     import subprocess
 
+PROGRAM = os.path.join(os.path.dirname(__file__), "standby_main.py")
 
-def start_standby(
-    handle: Handle, program: str, data: bytes, *words: str
-) -> subprocess.Popen[bytes]:
-    """Start a Python file that keeps the cluster alive from now on, without attaching.
 
-    The program receives the descriptor of the file lock, this process's pid, its pidfd or -1, the
-    descriptor of a file that holds `data`, the cluster's name and `words`.
-    """
+def start_standby(handle: Handle, name: str, settings: dict[str, Any]) -> subprocess.Popen[bytes]:
+    """Start the program that saves a write-back cache if this process is killed."""
+    with allowing_copies():
+        data = pickled(settings)
     with importing:  # it is slow to import
         import tempfile
 
@@ -46,7 +46,7 @@ def start_standby(
             optional.callback(os.close, pidfd)
         numbers = control.fileno(), os.getpid(), pidfd, file.fileno()
         standby = start_process(
-            [interpreter(), "-P", program, *map(str, numbers), handle.name, *words],
+            [interpreter(), "-P", PROGRAM, *map(str, numbers), handle.name, name],
             environment(handle.name, 1),
             [one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
             has_session=True,
