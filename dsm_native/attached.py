@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dsm_native._native.hooks import resolve
 from dsm_native._native.values.script_names import published
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -163,6 +164,7 @@ def keep(cluster: ClusterLike) -> ClusterLike:
     return cluster
 
 
+@stably_named
 def reattach(name: str) -> ClusterLike:
     """Unpickle a cluster: return this process's attachment to it, or attach now."""
     known = find(name)
@@ -172,6 +174,7 @@ def reattach(name: str) -> ClusterLike:
     return attachment
 
 
+@stably_named
 def reattach_object(cluster: str, kind: str, *arguments: Any) -> Any:
     """Unpickle a synchronization primitive by calling the cluster's method `kind`.
 
@@ -186,11 +189,13 @@ def reattach_scheduler(cluster: str) -> Any:
     return keep(reattach(cluster))._get_scheduler()
 
 
+@stably_named
 def reattach_region(cluster: str, region: str) -> Any:
     """Unpickle a region."""
     return reattach_object(cluster, "region", region)
 
 
+@stably_named
 def reattach_array(cluster: str, array: str) -> Any:
     """Unpickle an array."""
     return reattach_object(cluster, "array", array)

@@ -20,6 +20,7 @@ from dsm_native._frozen.file_checks import verify_once
 from dsm_native._frozen.file_format import ExplainingErrors, FrozenFile
 from dsm_native._native.frozen.frozen import Image, StandIn
 from dsm_native._native.values.pickles import expect_path_views, is_copying
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import DSMError, UsageError
 
 RETAINED_FILES_MAX = 64  # each has a descriptor
@@ -97,6 +98,7 @@ def _open_file(location: str, code: int) -> FrozenFile:
     return file
 
 
+@stably_named
 class _Failure:
     """An error that may be passed on, but is raised by any attempt to store it in place of data.
 
@@ -113,6 +115,7 @@ class _Failure:
         return _Failure, (self.error,)
 
 
+@stably_named
 class _MissingView(StandIn):
     """A view whose file this worker cannot map. Each use raises that error."""
 
@@ -136,6 +139,7 @@ class _MissingView(StandIn):
         return _MissingView, (self._failure,)
 
 
+@stably_named
 def load_image(
     location: str,
     code: int,

@@ -24,6 +24,7 @@ from _thread import LockType, RLock
 from types import FunctionType
 from typing import Any
 
+from dsm_native._stored import stably_named
 from dsm_native.arrays.memory_files import find_extent
 
 _PROTOCOL = 4  # with 5, numpy could copy the elements into a `PickleBuffer`
@@ -71,6 +72,7 @@ def set_own_state(array: Any, state: tuple[Any, Any]) -> None:
         array.flags.writeable = False
 
 
+@stably_named
 def set_attributes(value: Any, state: Any) -> None:
     """Apply a result of `object.__getstate__`."""
     attributes, slots = state if type(state) is tuple else (state, {})
@@ -96,6 +98,7 @@ def reduce_astropy_table(table: Any) -> Any:
     return rebuild_astropy_table, (type(table), columns, table.meta)
 
 
+@stably_named
 def rebuild_astropy_table(kind: Any, columns: dict[str, Any], meta: Any) -> Any:
     """Unpickle a table that uses these columns."""
     return kind(columns, meta=meta, copy=False)

@@ -22,6 +22,7 @@ from dsm_native._native.regions.reader import adopt_native_methods
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._native.waiting import busy_lines
+from dsm_native._stored import stably_named
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
 from dsm_native.cache.entry import CHANGE, Times, writers_of
@@ -807,6 +808,7 @@ class Cache(CacheBase, Region[Key, Value]):
         return reattach_cache, (self._handle.name, self.name, self._settings._asdict())
 
 
+@stably_named
 def reattach_cache(cluster: str, name: str, settings: dict[str, Any]) -> Any:
     """Open a cache from its pickle. Checkpoints contain the path of this function."""
     return attached.keep(attached.reattach(cluster)).cache(name, **settings)

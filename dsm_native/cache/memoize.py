@@ -30,6 +30,7 @@ from dsm_native._frozen.fingerprint import ABSENT, Fingerprint
 from dsm_native._native.caches.cache import Bindings, Calls, Omitted, Parameters, call_key
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import missing
+from dsm_native._stored import stably_named
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
@@ -59,6 +60,7 @@ _UNKNOWN: tuple[str | None, Bindings | None] = None, None
 _MISSING: Any = missing()
 
 
+@stably_named
 class _Place:
     """The cache of one function, opened on demand."""
 

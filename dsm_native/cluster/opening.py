@@ -27,6 +27,7 @@ from dsm_native._lifetime import header, rules
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
+from dsm_native._stored import stably_named
 from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
@@ -107,7 +108,7 @@ class OpenedCluster(Cluster):
         return self._open_count == 0
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _arrive, (self._attachment.name,)
+        return _reattach_opened, (self._attachment.name,)
 
     def _reattach(self) -> None:
         with _opening.get():
@@ -385,7 +386,8 @@ def _open_etcd(url: str, lock_timeout: float, host: str | None, **settings: Any)
     return application.open_application(url, lock_timeout, host, open_host)
 
 
-def _arrive(name: str) -> Cluster:
+@stably_named
+def _reattach_opened(name: str) -> Cluster:
     """Unpickle an `OpenedCluster`. Stored pickles name this function."""
     known = _opened.get(name)
     return known if known is not None and not known.closed else open(name)

@@ -28,6 +28,7 @@ from dsm_native._base.validation import (
 )
 from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration, Size, as_choice
+from dsm_native._stored import stably_named
 from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.alternatives import explain_missing
 from dsm_native.etcd.counter import EtcdCounter
@@ -568,6 +569,7 @@ def _create_threads(url: str, timeout_s: float) -> CallThreads:
     return CallThreads(redact(url), timeout_s, UnreachableError)
 
 
+@stably_named
 def _region_again(
     application: Application, name: str, level: str, allow_pickle: bool
 ) -> EtcdRegion:
@@ -606,6 +608,7 @@ def open_application(
         return application
 
 
+@stably_named
 def arrive(url: str, host_name: str, timeout_s: float, token: bytes) -> Application:
     """Unpickle an application with its session token. Stored pickles name this function."""
     for application in list(_applications.values()):  # an open one may have the password

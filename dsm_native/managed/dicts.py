@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Self
 
 from dsm_native._native.waiting import version_of
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import (
     CorruptError,
     NoReplicasAvailableError,
@@ -36,6 +37,7 @@ BATCH = 16  # keys per transaction in `update` and `clear`
 PREVIOUS, NEXT, ADDRESSES, ORIGINALS = range(4)
 
 
+@stably_named
 class DictProxy(Proxy, MutableMapping[Any, Any]):
     """A `dict` that processes share. Create one with `Manager.dict`.
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence
 from contextlib import contextmanager
 from typing import Any
 
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
@@ -41,6 +42,7 @@ def _is_reference(entry: Any) -> bool:
     return type(entry) is int and entry >= NUMBER_MIN
 
 
+@stably_named
 class ListProxy(Proxy, MutableSequence[Any]):
     """A `list` that processes share. Create one with `Manager.list`.
 

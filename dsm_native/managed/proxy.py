@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._stored import stably_named
 from dsm_native.attached import keep, reattach
 from dsm_native.regions.region import DirectRegion
 from dsm_native.regions.transaction import Transaction, transact
@@ -79,8 +80,9 @@ class Proxy:
         return f"<{type(self).__name__} of cluster {self._region._handle.name!r}: {self}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _arrive, (type(self), self._region._handle.name, self._number)
+        return _reattach_proxy, (type(self), self._region._handle.name, self._number)
 
 
-def _arrive(kind: type[Proxy], cluster: str, number: int) -> Any:
+@stably_named
+def _reattach_proxy(kind: type[Proxy], cluster: str, number: int) -> Any:
     return kind._at(managed_region(keep(reattach(cluster))._handle), number)

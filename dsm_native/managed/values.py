@@ -7,12 +7,14 @@ from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
+from dsm_native._stored import stably_named
 from dsm_native.managed.dicts import DictProxy
 from dsm_native.managed.lists import ListProxy
 from dsm_native.managed.proxy import Proxy, new_number
 from dsm_native.regions.region import DirectRegion
 
 
+@stably_named
 class ValueProxy(Proxy):
     """One shared value. `value += 1` is a read and a write, so it needs a lock."""
 
@@ -45,6 +47,7 @@ class ValueProxy(Proxy):
         self.set(value)
 
 
+@stably_named
 class ArrayProxy(Proxy):
     """A shared `array.array` of fixed length. It supports item and slice access."""
 
@@ -82,6 +85,7 @@ class ArrayProxy(Proxy):
         self._items[index] = new
 
 
+@stably_named
 def _same_array(typecode: str, items: ListProxy) -> ArrayProxy:
     proxy = ArrayProxy.__new__(ArrayProxy)
     proxy._typecode, proxy._items = typecode, items
@@ -89,6 +93,7 @@ def _same_array(typecode: str, items: ListProxy) -> ArrayProxy:
     return proxy
 
 
+@stably_named
 class NamespaceProxy(Proxy):
     """Attributes that processes share. Names that start with an underscore stay local."""
 

@@ -9,6 +9,7 @@ from typing import Any, cast
 from dsm_native._base.validation import check_name
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._stored import stably_named
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -120,6 +121,7 @@ class Pool(PoolCalls):
         return _same_pool, (ClusterExecutor(self._submitter), self._processes)
 
 
+@stably_named
 def _same_pool(executor: ClusterExecutor, processes: int, _limit: int | None = None) -> Pool:
     """Unpickle a pool. It submits to the same nodes."""
     pool = Pool.__new__(Pool)

@@ -30,6 +30,7 @@ from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.replication.vector_clock import merge_stamps
 from dsm_native._native.stalls import is_in_step, raise_stall
 from dsm_native._native.tasks.mailbox import SEEN
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LimitError,
@@ -321,10 +322,11 @@ class _WithClocks:
         self.parts = parts
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _arrive, self.parts
+        return _reattach_session, self.parts
 
 
-def _arrive(cluster: str, stamps: Stamps, value: Any) -> Any:
+@stably_named
+def _reattach_session(cluster: str, stamps: Stamps, value: Any) -> Any:
     for handle in list(handles):
         if handle.name == cluster and not handle.closed:
             process_clocks(handle).require(stamps)

@@ -13,6 +13,7 @@ from dsm_native._base.validation import check_flag, check_object_name
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._stored import stably_named
 from dsm_native.arrays.shared_views import refer
 from dsm_native.exceptions import ClosedError, CodeMismatchError, KeyNotFoundError, UsageError
 from dsm_native.nodes.preparation import current_environment
@@ -91,6 +92,7 @@ class Actor(Generic[Instance_co]):
         return _reattach_actor, (self._handle.name, self._key, self._id, self._title)
 
 
+@stably_named
 def _reattach_actor(cluster: str, key: str, actor_id: str, title: str) -> Actor[Any]:
     return Actor(attached.keep(attached.reattach(cluster))._handle, key, actor_id, title)
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._lifetime import proc
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.values import stored_names
 from dsm_native.nodes.launch import PACKAGE_PARENT, make_absolute
 from dsm_native.nodes.preparation import NodeEnvironment, describe_environment, describe_submitter
 from dsm_native.nodes.surroundings import Variables
@@ -93,7 +94,7 @@ def retain_program(handle: Handle, digest: str) -> None:
     """Store the program of a launch of release 0.5.0, so that later checkpoints have it."""
     data = cached_region(handle, LAUNCHES).get(digest)
     if data is not None and read_program(handle, digest) is None:
-        launch = pickle.loads(data)
+        launch = stored_names.loads(data)
         program = describe_program(launch.environment, launch.directory)
         cached_region(handle, PROGRAMS).put(digest, pickle.dumps(tuple(program), 5))
 
@@ -124,7 +125,7 @@ def is_submitter_alive(handle: Handle, digest: str) -> bool:
     """Return whether the process that stored a program's launch still runs."""
     if (data := cached_region(handle, LAUNCHES).get(digest)) is None:
         return False
-    pid, stored_ns, _ = pickle.loads(data).environment.submitter.token.split(":", 2)
+    pid, stored_ns, _ = stored_names.loads(data).environment.submitter.token.split(":", 2)
     ticks = proc.read_start(int(pid))  # a later start means that the pid was reused
     return ticks is not None and ticks / os.sysconf("SC_CLK_TCK") <= int(stored_ns) / 1e9
 
@@ -135,7 +136,7 @@ def adopt_program(handle: Handle, digest: str) -> None:
     program = read_program(handle, digest)
     if (data := cached_region(handle, LAUNCHES).get(digest)) is not None:
         # The cluster stayed in memory, or its checkpoint is from release 0.5.0.
-        launch = pickle.loads(data)
+        launch = stored_names.loads(data)
         earlier: NodeEnvironment = launch.environment
         program = program or describe_program(earlier, launch.directory)
         own = own._replace(main=earlier.main, renewed=earlier.renewed, cluster=earlier.cluster)

@@ -13,9 +13,9 @@ from dsm_native._base.stale_segments import read_identity
 from dsm_native.exceptions import UsageError
 
 LocalHandle = tuple[str, str, int]  # its class, and the name and the identity of its cluster
-# Each function that unpickles a handle has one of these in its name. Its first string argument is
+# Each function that unpickles a handle has this in its name. Its first string argument is
 # the cluster's name.
-MARKS = ("reattach", "_arrive")
+MARK = "reattach"
 
 
 def describe_handle(value: Any) -> LocalHandle | None:
@@ -24,7 +24,7 @@ def describe_handle(value: Any) -> LocalHandle | None:
         return None
     rebuild, arguments, *_ = value.__reduce__()
     cluster = next((one for one in arguments if isinstance(one, str)), None)
-    if cluster is None or not any(mark in getattr(rebuild, "__name__", "") for mark in MARKS):
+    if cluster is None or MARK not in getattr(rebuild, "__name__", ""):
         return None
     return type(value).__name__, cluster, read_identity(cluster)
 

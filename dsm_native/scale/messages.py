@@ -22,7 +22,7 @@ from dsm_native._native.open_items import note_failure
 from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.scale.boards import OpenBoard
 from dsm_native.scale.local_handles import (
-    MARKS,
+    MARK,
     LocalHandle,
     describe_handle,
     refuse_foreign,
@@ -156,7 +156,7 @@ def encode_result(result: Any, revisions: list[tuple[str, int]], extension: Any 
     """Encode a result as an outcome."""
     dump = partial(pickled, extension=extension)
     parts = split_value(dump, (True, result, revisions), LARGE_BYTES)
-    if b"dsm_native" in parts[0] and any(mark.encode() in parts[0] for mark in MARKS):
+    if b"dsm_native" in parts[0] and MARK.encode() in parts[0]:
         handles: set[LocalHandle | None] = set()
 
         def observe(value: Any) -> Any:

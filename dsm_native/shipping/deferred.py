@@ -14,11 +14,14 @@ import typing
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._stored import stably_named
+
 
 def _reduce_lazy_import(value: Any) -> Any:
     return _return_argument, (value.resolve(),)
 
 
+@stably_named
 def _return_argument(value: Any) -> Any:
     return value
 
@@ -28,6 +31,7 @@ def _reduce_forward_ref(value: Any) -> Any:  # its own state includes all global
     return _create_forward_ref, (text, value.__forward_module__, value.__forward_is_class__)
 
 
+@stably_named
 def _create_forward_ref(text: str, module: str | None, is_class: bool) -> Any:
     return typing.ForwardRef(text, module=module, is_class=is_class)
 

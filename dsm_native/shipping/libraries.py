@@ -11,6 +11,7 @@ from typing import Any
 
 from dsm_native._native import upstream
 from dsm_native._native.values.generators import generator_reducers, reduce_global_generator
+from dsm_native._stored import stably_named
 
 
 def reduce_shared_object(value: Any) -> Any:
@@ -50,6 +51,7 @@ def _add_named_lock(lock: Any) -> Any:
     return lock.named_lock
 
 
+@stably_named
 def _rebuild_tqdm_lock(named_lock: Any) -> Any:
     from tqdm.std import TqdmDefaultWriteLock  # type: ignore[import-untyped, unused-ignore]
 
@@ -78,5 +80,6 @@ def _find_global_generator(module: str) -> Any:
     return getattr(getattr(sys.modules.get(module), "random", None), "__self__", _ABSENT)
 
 
+@stably_named
 def _find_method(module: str, name: str) -> Any:
     return getattr(importlib.import_module(module).random.__self__, name)

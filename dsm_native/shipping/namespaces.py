@@ -21,6 +21,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._stored import stably_named
 from dsm_native.shipping import script
 
 ORIGIN = "__dsm_origin__"  # in copied globals: the id of the original globals
@@ -42,6 +43,7 @@ class Afresh:
         return _afresh, (), vars(self)
 
 
+@stably_named
 def _afresh() -> Afresh:
     """Create an empty `Afresh` before its callable is unpickled.
 
@@ -278,6 +280,7 @@ def find_active() -> tuple[Namespaces | None, Namespaces | None]:
     return _state.loading, _state.running
 
 
+@stably_named
 def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: Any) -> Any:
     """Create a function that is being unpickled, with shared globals if there are any."""
     loading = _state.loading

@@ -39,6 +39,7 @@ from dsm_native._native.values.pickles import (
     plain_pickle_may_copy,
     reducers,
 )
+from dsm_native._stored import stably_named
 from dsm_native.arrays import shared_views
 from dsm_native.arrays.memory_files import Extent
 from dsm_native.exceptions import UsageError
@@ -262,6 +263,7 @@ class Pickled:
         return _unpickled, self._parts
 
 
+@stably_named
 def _unpickled(data: bytes, *buffers: Any) -> Any:
     return stored_names.loads(data, buffers=buffers)
 
@@ -269,6 +271,7 @@ def _unpickled(data: bytes, *buffers: Any) -> Any:
 # Wrappers from `functools` and `typing` are pickled by value if the wrapped definition is.
 
 
+@stably_named
 def _cached(function: Any, maxsize: int | None, typed: bool) -> Any:
     return functools.lru_cache(maxsize, typed)(function)
 
@@ -279,6 +282,7 @@ def _reduce_cached(value: Any) -> Any:
     return _cached, (value.__wrapped__, *value.cache_parameters().values())
 
 
+@stably_named
 def _property(function: Any, name: str) -> Any:
     descriptor = functools.cached_property(function)
     descriptor.__set_name__(object, name)
@@ -295,6 +299,7 @@ def _reduce_new_type(value: Any) -> Any:
     return NewType, (value.__name__, value.__supertype__)
 
 
+@stably_named
 def _dispatching(registry: dict[type, Any]) -> Any:
     dispatcher = functools.singledispatch(registry[object])
     for kind, function in registry.items():
@@ -362,7 +367,7 @@ _INNER_REDUCERS: dict[type, Callable[[Any], Any]] = {
     **{kind: _DefinitionPickler.dispatch_table[kind] for kind in (CellType, CodeType)},
     _ReportingInt: _ReportingInt.__reduce__,
 }
-_HELPER_MODULES = "builtins", cloudpickle.Pickler.__module__, namespaces.__name__, __name__
+_HELPER_MODULES = "builtins", cloudpickle.Pickler.__module__, stably_named.__module__
 
 
 def _is_helper(definition: Any) -> bool:
@@ -540,6 +545,7 @@ def _member_attributes(member: enum.Enum) -> dict[str, Any]:
     return {name: value for name, value in vars(member).items() if not name[0] == name[-1] == "_"}
 
 
+@stably_named
 def _set_up_enum(cls: Any, state: Any) -> None:
     *state, set_up, members = state
     set_up(cls, state)
@@ -557,6 +563,7 @@ def number_of(definition: Any) -> int:
     return _numbers.get(definition, 0) if isinstance(definition, type | FunctionType) else 0
 
 
+@stably_named
 def _set_up(definition: Any, state: Any) -> None:
     set_up, state, name, number = state
     if not isinstance(definition, type):

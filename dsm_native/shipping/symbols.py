@@ -17,6 +17,8 @@ from collections.abc import Callable
 from posix import urandom
 from typing import Any
 
+from dsm_native._stored import stably_named
+
 # Each is None in a Python that lacks it.
 _TYPE_ALIAS: Any = getattr(typing, "TypeAliasType", None)
 _SENTINEL: Any = getattr(builtins, "sentinel", None)
@@ -87,6 +89,7 @@ def _drop_unused() -> None:
     _sweep_at = max(SWEEP_MIN, 2 * len(_by_token))
 
 
+@stably_named
 def _resolve(
     token: bytes, kind: type, module: str, path: str | None, create: Any, arguments: Any
 ) -> Any:
@@ -98,6 +101,7 @@ def _resolve(
     return _register(token, create(*arguments))
 
 
+@stably_named
 def _fill_cell(_symbol: Any, state: tuple[dict[str, Any], dict[str, Any]]) -> None:
     cell, deferred = state
     cell.update(deferred)
@@ -134,6 +138,7 @@ def _evaluate(symbol: Any, attribute: str, fallback: Any) -> Any:
         return fallback
 
 
+@stably_named
 def _call_in_module(module: str, name: str, _cell: Any, kind: type, more: Any, options: Any) -> Any:
     """Create a symbol, which takes its module from the globals of the code that creates it."""
     known = {"__name__": module, "kind": kind, "name": name, "more": more, "options": options}
@@ -143,10 +148,12 @@ def _call_in_module(module: str, name: str, _cell: Any, kind: type, more: Any, o
 # Only the syntax creates a symbol whose parts are evaluated later.
 
 
+@stably_named
 def _create_alias(module: str, name: str, cell: dict[str, Any]) -> Any:
     return _define(module, name, cell, "type {} = __cell__['value']")
 
 
+@stably_named
 def _create_bounded_parameter(module: str, name: str, cell: Any, has_default: bool) -> Any:
     default = " = __cell__['default']" if has_default else ""
     statement = f"def generic[{{}}: __cell__['bound']{default}](): pass"

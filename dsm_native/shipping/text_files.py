@@ -8,7 +8,10 @@ import pickle
 import sys
 from typing import Any
 
+from dsm_native._stored import stably_named
 
+
+@stably_named
 def _receive_copy(copy: io.StringIO) -> io.StringIO:
     """Return the copy of a writable file. Tasks that earlier releases have saved name this."""
     return copy

@@ -18,6 +18,7 @@ from typing import Any
 
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._native.arrays.files import find_address
+from dsm_native._stored import stably_named
 from dsm_native.arrays.anonymous import zeros
 from dsm_native.arrays.memory_files import Extent, find_extent
 from dsm_native.exceptions import UsageError
@@ -83,6 +84,7 @@ class LocalValue:
         return load_local, (self._key, self._packed, link)
 
 
+@stably_named
 def load_local(key: str, packed: Any, link: str) -> Any:
     """Unpickle a `LocalValue`. Stored pickles, which hold a copy, name this function."""
     if (extent := find_extent(address := find_address(packed))) is None:

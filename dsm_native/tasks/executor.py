@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
+from dsm_native._stored import stably_named
 from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import Region
@@ -200,6 +201,7 @@ def submitter_of(executor: ClusterExecutor) -> Submitter:
     return executor._submitter
 
 
+@stably_named
 def _reattach_object(cluster: str, *fields: Any) -> ClusterExecutor:
     values = list(fields)  # earlier releases have fewer
     at_exit = values.pop(_AT_EXIT_INDEX) if len(values) > _AT_EXIT_INDEX else True

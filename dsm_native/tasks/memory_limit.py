@@ -20,6 +20,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from dsm_native._native.data_limit import CEILING_MARK, count_exempt_bytes
+from dsm_native._stored import stably_named
 from dsm_native.tasks.process_size import occupy_reserve, read_sizes
 
 EXECUTORS_MAX = 256  # whose usage a worker remembers
@@ -30,6 +31,7 @@ _reserve: list[bytes] = []  # occupied while a ceiling is in force; see process_
 _lock = threading.RLock()
 
 
+@stably_named
 class MemoryLimit(NamedTuple):
     """The limit of one executor, and the id under which workers count its usage."""
 

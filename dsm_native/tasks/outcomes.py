@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.address_space import explain_memory_error
 from dsm_native._native.values import stored_names
+from dsm_native._stored import stably_named
 from dsm_native.shipping.pickling import Extension, pickled
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class _WithoutInit:
         return _rebuild_exception, (type(self.error), self.error.args, dict(self.error.__dict__))
 
 
+@stably_named
 def _rebuild_exception(
     kind: type[BaseException], args: tuple[Any, ...], state: dict[str, Any]
 ) -> BaseException:

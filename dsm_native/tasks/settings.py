@@ -7,11 +7,13 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.validation import check_count, check_seconds, check_size
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._stored import stably_named
 
 RETRIES_MAX = 1_000_000
 COUNT_MAX = 1 << 62
 
 
+@stably_named
 class TaskSettings(NamedTuple):
     """Valid settings, in seconds and bytes. `Cluster.executor` describes each of them."""
 

@@ -19,7 +19,8 @@ import dsm_native as dsm
 PACKAGE = Path(dsm.__file__).parent
 # The pickles of these modules and names are only sent between running processes.
 TRANSIENT = re.compile(
-    r"dsm_native\.(mp|scale|torch|managed\.owned|shipping\.(frames|unchanged)|tasks\.broadcasts)\b"
+    r"dsm_native\.(mp|scale|torch|(managed|_managers)\.owned)\b"
+    r"|dsm_native\.(_tasks\.)?shipping\.(frames|unchanged)\b"
     r"|.*:(_start_preparation|_decode_call|_insert_inputs)$"
 )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import pickle
+import re
 from pathlib import Path
 
 import paths
@@ -13,6 +14,7 @@ import saved_objects
 from processes import run
 
 import dsm_native as dsm
+from dsm_native import _stored
 from dsm_native._native.values import stored_names
 from dsm_native.health.links import Link
 
@@ -103,12 +105,26 @@ def test_former_field_is_read_under_its_current_name(kind, former, current, shar
 
 
 def test_pickles_name_only_permanent_reconstructors():
-    """On failure, add the path to pickled.txt. If it has moved, also map its former path."""
+    """On failure, mark the function as `stably_named`, and add its path to pickled.txt."""
     things = [thing for thing in paths.reconstructors() if paths.own_paths([thing])]
     assert len(things) > 20
-    found = {path for path in paths.own_paths(things) if not path.startswith("dsm_native:")}
-    assert set(filter(paths.is_stored, found)) - RECORDED == set()
+    internal = [thing for thing in things if getattr(dsm, thing.__name__, None) is not thing]
+    found = set(filter(paths.is_stored, paths.own_paths(internal)))
+    assert found - RECORDED == set()
+    assert {path for path in found if re.match(r"dsm_native\._(?!stored:|native\.)", path)} == set()
     assert all(pickle.loads(pickle.dumps(thing)) is thing for thing in things)
+
+
+def test_stable_module_imports_each_definition_at_its_first_use():
+    program = """
+import pickle, sys
+for name in sys.argv[1:]:
+    found = pickle.loads(f"cdsm_native._stored\\n{name}\\n.".encode())
+    print(f"{found.__module__}:{found.__name__}")
+"""
+    stable = [path for path in PERMANENT if path.startswith("dsm_native._stored:")]
+    assert run(program, *(path.partition(":")[2] for path in stable)).stdout.split() == stable
+    assert len(stable) == sum(len(names.split()) for names in _stored.HOMES.values())
 
 
 def test_records_and_errors_are_found_in_the_package_root():

@@ -58,7 +58,7 @@ C_HEADERS = {
 PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 # The packages and modules of dsm_native, low to high. Each imports only earlier ones.
 PYTHON_ORDER = [
-    "_checkout", "_lifetime", "exceptions", "_native", "_base", "testing", "attached",
+    "_checkout", "_stored", "_lifetime", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "_frozen",
     "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "residents",
     "stores", "cache", "etcd", "prometheus", "dashboard", "cluster", "_worker", "node",

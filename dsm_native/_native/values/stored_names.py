@@ -1,29 +1,28 @@
 """Reads stored pickles that name this package's classes and functions as earlier releases did.
 
-Every reader of a pickle that outlives its release goes through `loads` or `Unpickler`. A public
-class may move freely, because it is also found by its name in the package root. Any other name that
-a stored pickle holds needs an entry in `MOVED` when it moves.
+Every reader of a pickle that outlives its release goes through `loads` or `Unpickler`. The tables
+serve the releases up to 0.8.0, and need no new entries: later pickles name `_stored.py`, or a
+public class, which is also found by its name in the package root.
 """
 
 from __future__ import annotations
 
 import _pickle  # `pickle` exports the same objects, but is slow to import
+import contextlib
 import io
 from collections.abc import Callable
 from typing import Any
 
 PACKAGE = "dsm_native"
-# The stored module and name, and the current ones. Both modules are relative to the package.
-MOVED = {
-    "backends.application:_region_again": "etcd.application:_region_again",
-    "backends.application:arrive": "etcd.application:arrive",
-    "cluster:reattach": "attached:reattach",
-    "cluster:reattach_array": "attached:reattach_array",
-    "cluster:reattach_object": "attached:reattach_object",
-    "cluster:reattach_region": "attached:reattach_region",
-    "managed.pool:_same_pool": "pools.pool:_same_pool",
-    "objects.sessions:_arrive": "regions.sessions:_arrive",
-    "sync:made_again": "attached:reattach_object",
+# The modules and folders that have moved, and today's. Both are relative to the package.
+MOVED: dict[str, str] = {}
+# The stored module and name, and today's name in `_stored.py`.
+RENAMED_FUNCTIONS = {
+    "cluster.opening:_arrive": "_reattach_opened",
+    "managed.proxy:_arrive": "_reattach_proxy",
+    "objects.sessions:_arrive": "_reattach_session",
+    "regions.sessions:_arrive": "_reattach_session",
+    "sync:made_again": "reattach_object",
 }
 RENAMED_CLASSES = {
     "AgreedRegion": "ConsensusRegion",
@@ -42,16 +41,23 @@ class Unpickler(_pickle.Unpickler):
         package, _, path = module.partition(".")
         if package != PACKAGE:
             return super().find_class(module, name)
-        if moved := MOVED.get(f"{path}:{name}"):
-            path, name = moved.split(":")
-            return super().find_class(f"{PACKAGE}.{path}", name)
+        if renamed := RENAMED_FUNCTIONS.get(f"{path}:{name}"):
+            return super().find_class(f"{PACKAGE}._stored", renamed)
         try:
-            return super().find_class(module, name)
+            return super().find_class(_locate(path) or module, name)
         except (ModuleNotFoundError, AttributeError):
-            name = RENAMED_CLASSES.get(name, name)
-            if not hasattr(__import__(PACKAGE), name.partition(".")[0]):
-                raise
-            return super().find_class(PACKAGE, name)
+            for home in f"{PACKAGE}._stored", PACKAGE:
+                with contextlib.suppress(AttributeError):
+                    return super().find_class(home, RENAMED_CLASSES.get(name, name))
+            raise
+
+
+def _locate(path: str) -> str | None:
+    """Return today's name of a module that has moved, by itself or with its folder."""
+    folder, dot, rest = path.partition(".")
+    if path in MOVED:
+        return f"{PACKAGE}.{MOVED[path]}"
+    return f"{PACKAGE}.{MOVED[folder]}{dot}{rest}" if folder in MOVED else None
 
 
 def loads(data: Any, *, buffers: Any = None) -> Any:

@@ -1,0 +1,58 @@
+"""The one module under which stored pickles name the package's internal functions and classes.
+
+Their definitions may therefore move. Their names and arguments are part of the stored formats.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+Definition = TypeVar("Definition", bound=Callable[..., Any])
+
+# The modules that define them, relative to the package. Each is imported at first use.
+HOMES = {
+    "attached": "reattach reattach_array reattach_object reattach_region",
+    "_frozen.path_references": "_Failure _MissingView load_image",
+    "arrays.subclasses": "rebuild_astropy_table set_attributes",
+    "cache.cache": "reattach_cache",
+    "cache.memoize": "_Place",
+    "cluster.opening": "_reattach_opened",
+    "etcd.application": "_region_again arrive",
+    "managed.dicts": "DictProxy",
+    "managed.lists": "ListProxy",
+    "managed.proxy": "_reattach_proxy",
+    "managed.sets": "SetProxy",
+    "managed.values": "ArrayProxy NamespaceProxy ValueProxy _same_array",
+    "pools.pool": "_same_pool",
+    "regions.sessions": "_reattach_session",
+    "residents.actors": "_reattach_actor",
+    "shipping.deferred": "_create_forward_ref _return_argument",
+    "shipping.libraries": "_find_method _rebuild_tqdm_lock",
+    "shipping.namespaces": "_afresh function_among",
+    "shipping.pickling": "_cached _dispatching _property _set_up _set_up_enum _unpickled",
+    "shipping.symbols": (
+        "_call_in_module _create_alias _create_bounded_parameter _fill_cell _resolve"
+    ),
+    "shipping.text_files": "_receive_copy",
+    "tasks.broadcasts": "load_local",
+    "tasks.executor": "_reattach_object",
+    "tasks.memory_limit": "MemoryLimit",
+    "tasks.outcomes": "_rebuild_exception",
+    "tasks.settings": "TaskSettings",
+}
+
+
+def stably_named(definition: Definition) -> Definition:
+    """Make pickles name a function or class as a member of this module. Also add it to `HOMES`."""
+    definition.__module__ = __name__
+    globals()[definition.__name__] = definition
+    return definition
+
+
+def __getattr__(name: str) -> Any:
+    for module, names in HOMES.items():
+        if name in names.split():
+            return getattr(importlib.import_module(f"{__package__}.{module}"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
