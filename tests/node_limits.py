@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from processes import TIMEOUT_S
 
-from dsm_native._lifetime import limits
+from dsm_native._native.lifetime import limits
 
 
 def set_limits(**seconds: float) -> None:
-    """Replace constants of _lifetime/limits.py, for a test that waits until one expires."""
+    """Replace constants of _native/lifetime/limits.py, for a test that waits until one expires."""
     assert seconds.keys() <= vars(limits).keys()
     vars(limits).update(seconds)
 

@@ -144,7 +144,7 @@ typedef struct dsm_control_shm {
   dsm_atomic_u32 recycling;                    /* DSM_RECYCLING_* bits (recycling.h) */
   dsm_atomic_u32 pin_copies;                   /* incremented by each dsm_pin_copy */
   dsm_atomic_u64 saved_at;     /* Unix time of the last scheduled checkpoint, in ms */
-  dsm_atomic_u64 saved_visits; /* see dsm_native/_lifetime/header.py */
+  dsm_atomic_u64 saved_visits; /* see dsm_native/_native/lifetime/header.py */
 } dsm_control_shm;
 _Static_assert(sizeof(dsm_control_shm) <= DSM_PAGE_BYTES, "the control header fits its page");
 

@@ -9,7 +9,7 @@
 #define ENDS_SALT 0x454E4453ull
 #define RELEASE_POLL_US 1000u
 #define RELEASE_POLLS 500u
-/* The fields "held" and "used_at" of dsm_native/_lifetime/header.py. */
+/* The fields "held" and "used_at" of dsm_native/_native/lifetime/header.py. */
 #define HELD_OFFSET 2000u
 #define USED_AT_OFFSET 2016u
 #define USE_INTERVAL_MS 250u

@@ -15,9 +15,9 @@ from collections.abc import Callable
 
 from dsm_native._base.threads import importing, sleep
 from dsm_native._base.unit import ENDING, F_OFD_SETLK, file_lock, is_locked
-from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import limits
 from dsm_native.exceptions import DSMError
 
 NODES, ACTORS = ENDING, ENDING + 3  # the first of each group's locks

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from dsm_native._lifetime.proc import list_mappings
+from dsm_native._native.lifetime.proc import list_mappings
 
 VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY")
 UNBOUND = {"OMP_PROC_BIND": "false"}  # it outranks the other two

@@ -24,7 +24,6 @@ from collections.abc import Iterable, Iterator
 
 from dsm_native._base.threads import sleep
 from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
-from dsm_native._lifetime import header, rules
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import find_user
 from dsm_native._native.cluster.members import (
@@ -34,6 +33,7 @@ from dsm_native._native.cluster.members import (
     segment_sweep,
     user_number,
 )
+from dsm_native._native.lifetime import header, rules
 
 FOLDER = "/dev/shm"
 POLL_S = 0.002

@@ -14,7 +14,7 @@ import struct
 from _io import open  # noqa: A004 - tests replace the built-in name
 
 if __package__:
-    from dsm_native._lifetime import header, proc
+    from dsm_native._native.lifetime import header, proc
 else:
     header, proc = __import__("header"), __import__("proc")
 

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from dsm_native._base.file_systems import is_on_overlay
-from dsm_native._lifetime.proc import Stat
 from dsm_native._native import steady_time as time
+from dsm_native._native.lifetime.proc import Stat
 
 _LINKS_MAX = 40
 _TICK_NS = 25_000_000  # between the times that one call gives to two files

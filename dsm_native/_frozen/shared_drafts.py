@@ -27,8 +27,8 @@ from dsm_native._base.work_folders import (
 )
 from dsm_native._frozen.nfs_files import shorten_name
 from dsm_native._frozen.proofs import hash_fields
-from dsm_native._lifetime.proc import read_start
 from dsm_native._native.arrays.files import OwnedDescriptor
+from dsm_native._native.lifetime.proc import read_start
 
 _ABANDONED_S = 7 * 24 * 3600  # without a write. `build` may compute for days before its first.
 _UNLOCKED, _LOCKED = "0.draft", "1.draft"

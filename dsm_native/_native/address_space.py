@@ -9,7 +9,7 @@ import contextlib
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 
-from dsm_native._lifetime.proc import list_mappings
+from dsm_native._native.lifetime.proc import list_mappings
 
 MIB = 1 << 20
 PROGRAM_BYTES = 64 * MIB  # allowed for what an attaching process maps besides the segments

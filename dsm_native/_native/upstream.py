@@ -32,7 +32,7 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from dsm_native._lifetime import proc
+from dsm_native._native.lifetime import proc
 
 if TYPE_CHECKING:
     from types import FrameType

@@ -5,7 +5,7 @@ only then leaves. A process that stops the cluster first asks for that (_base/en
 stop, the exiting thread can still read the data, but its writes raise ClosedError.
 
 The main thread takes the steps. Another thread or process kills a worker that exceeds the time
-limit (_lifetime/limits.py). A signal ends a worker without any step, but SIGTERM first flushes its
+limit (_native/lifetime/limits.py). A signal ends a worker without any step, but SIGTERM first flushes its
 write-back caches (cluster/sigterm.py, residents/actor_process.py).
 """
 
@@ -28,11 +28,11 @@ from dsm_native import attached
 from dsm_native._base import ending
 from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, guarded
-from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster.members import report_restart
 from dsm_native._native.cluster.nodes import node_state
+from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks.worker_endpoint import flush_c_output
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._worker import objects

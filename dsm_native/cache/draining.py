@@ -14,9 +14,9 @@ from collections.abc import Callable, Container
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import sleep
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import limits
 from dsm_native.cache.contents import FAILURES, Entries, cache_names, lookup
 from dsm_native.exceptions import DSMError
 from dsm_native.regions.hidden import cached_region

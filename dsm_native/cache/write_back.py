@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from dsm_native import attached
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import HandleSlot
-from dsm_native._lifetime import header
 from dsm_native._native import hooks
 from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import Entry
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.upstream import call_before_thread_pools_stop
 from dsm_native.cache.cache import Cache

@@ -6,7 +6,7 @@ import os
 import struct
 from typing import NamedTuple
 
-from dsm_native._lifetime import header
+from dsm_native._native.lifetime import header
 
 RECORD = struct.Struct("<QQd")
 OFFSET = header.DIRECTORY_OFFSET - RECORD.size

@@ -16,9 +16,9 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, NAME
-from dsm_native._lifetime import header
 from dsm_native._native.arrays.files import may_chown
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
 from dsm_native.checkpoints.directory import (
     CHECKPOINT_FILE,
     create_directory,

@@ -21,11 +21,11 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import is_used
-from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.checkpoints.frames import FRAME_HEAD_BYTES, frame_head
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
 from dsm_native.checkpoints.directory import (
     read_manifest,
     sync_directory,

@@ -3,7 +3,7 @@
 Any process may be the last to leave, so each must know the directory. The first directory stays for
 the cluster's life. The schedule is in the control header, so it survives the loss of a node. A
 region repeats it to record `restore=True`, or a path that is too long for the header.
-_lifetime/rules.py says when a cluster is saved and when it is removed.
+_native/lifetime/rules.py says when a cluster is saved and when it is removed.
 
 The process that ends a cluster saves it again after the stop, if others could still write.
 """
@@ -19,9 +19,9 @@ from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import sleep
 from dsm_native._base.unit import F_OFD_SETLK, F_OFD_SETLKW, SCHEDULING, file_lock, is_locked
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
 from dsm_native.checkpoints.final import retry_if_interrupted
 from dsm_native.checkpoints.visits import attach_reader, count_finished_visits, mark_saved
 from dsm_native.exceptions import (

@@ -1,6 +1,6 @@
 """Records in the control header that a checkpoint has every write, so that any release can tell.
 
-A cluster is saved while `saved_visits` equals the number of attachments (_lifetime/header.py). A
+A cluster is saved while `saved_visits` equals the number of attachments (_native/lifetime/header.py). A
 process that will write no more holds a file lock until it leaves. A save records that number if
 all attached processes held the lock when it started. A kill can only leave the cluster unsaved.
 """
@@ -13,8 +13,8 @@ import threading
 
 from dsm_native._base.threads import Thread, green
 from dsm_native._base.unit import F_OFD_SETLK, FINISHED, SAVERS, file_lock, is_locked
-from dsm_native._lifetime import header
 from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.lifetime import header
 from dsm_native._native.waiting import process_alive
 from dsm_native.exceptions import DSMError
 

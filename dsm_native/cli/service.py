@@ -18,10 +18,10 @@ import psutil
 from dsm_native._base import other_releases
 from dsm_native._base.ending import release_workers
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
-from dsm_native._lifetime import rules
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import clear
+from dsm_native._native.lifetime import rules
 from dsm_native.checkpoints.schedule import (
     STOPPED_PIDS,
     has_schedule,

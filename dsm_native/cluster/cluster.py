@@ -32,10 +32,10 @@ from dsm_native._base.validation import (
     check_size,
     cluster_name_of,
 )
-from dsm_native._lifetime import rules
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
+from dsm_native._native.lifetime import rules
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted

@@ -24,7 +24,6 @@ from dsm_native._base.validation import (
     check_seconds,
     check_size,
 )
-from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_kill, signal_node, watching
@@ -40,6 +39,7 @@ from dsm_native._native.cluster.nodes import (
     set_pace,
     weigh_node,
 )
+from dsm_native._native.lifetime import limits
 from dsm_native._native.parsing import Count, Duration, Size, as_real
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError

@@ -4,7 +4,7 @@ The guard does this too, but a program may start again before it has acted, and 
 kills it with the job. Each caller keeps clients out meanwhile, and removes the memory last, so a
 kill at any step leaves a cluster that the next caller ends.
 
-Only a cluster that is marked in its header can be held (_lifetime/header.py).
+Only a cluster that is marked in its header can be held (_native/lifetime/header.py).
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from dsm_native._base.ending import release_workers
 from dsm_native._base.stale_segments import FOLDER, control_of, excluding_clients
 from dsm_native._base.unit import is_locked
 from dsm_native._base.validation import SAVED_REGIONS
-from dsm_native._lifetime import header, rules
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import LAYOUT_VERSION, sizes
+from dsm_native._native.lifetime import header, rules
 from dsm_native.attached import MP_PRIVATE
 from dsm_native.checkpoints import schedule
 from dsm_native.checkpoints.scope import DETACHED_TASKS
@@ -121,7 +121,7 @@ def _end(handle: Handle) -> None:
 
 
 def end_if_expired(name: str, event: str) -> None:
-    """Apply an event of _lifetime/rules.py. A cluster that cannot be checked or saved stays."""
+    """Apply an event of _native/lifetime/rules.py. A cluster that cannot be checked or saved stays."""
     if name.endswith(MP_PRIVATE):  # its guard waits for a child that is starting
         return
     wait_s = 0 if event == rules.SWEEP else TURN_S

@@ -18,10 +18,10 @@ from collections.abc import Callable, Collection
 
 from dsm_native._base.threads import Thread
 from dsm_native._base.unit import GUARD, UNITS, is_locked
-from dsm_native._lifetime import header, proc
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.array_directory import array_names, find_array
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header, proc
 from dsm_native.checkpoints import timer
 from dsm_native.checkpoints.directory import has_writer, is_locked_by_backup
 from dsm_native.checkpoints.final import retry_if_interrupted

@@ -17,8 +17,8 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of, excluding_clients, is_used
-from dsm_native._lifetime import header
 from dsm_native._native.cluster.members import LAYOUT_VERSION
+from dsm_native._native.lifetime import header
 from dsm_native.checkpoints import replacement, schedule, timer
 from dsm_native.checkpoints.chain import describe_time, find_intact
 from dsm_native.checkpoints.directory import writing

@@ -23,9 +23,9 @@ from dsm_native._base.validation import (
     check_name,
     cluster_name_of,
 )
-from dsm_native._lifetime import header, rules
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header, rules
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._stored import stably_named
 from dsm_native.checkpoints.schedule import read_schedule

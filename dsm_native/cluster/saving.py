@@ -19,10 +19,10 @@ from dsm_native._base.log import log_error, warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import NODES_MAX
-from dsm_native._lifetime import header, limits, rules
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import fail_exit, set_linger
+from dsm_native._native.lifetime import header, limits, rules
 from dsm_native.checkpoints import schedule
 from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.scope import has_data_dir
@@ -79,7 +79,7 @@ def _fail_exit(error: DSMError) -> None:
 
 
 class Saving(Residents):
-    """The part of `Cluster` that applies _lifetime/rules.py in a client or an owner."""
+    """The part of `Cluster` that applies _native/lifetime/rules.py in a client or an owner."""
 
     _timer: CheckpointTimer | None
     _save_lock: PerProcess[SaveLock]

@@ -25,10 +25,10 @@ from dsm_native._base.validation import (
     processors,
     scrub_pace,
 )
-from dsm_native._lifetime import rules
 from dsm_native._native.cluster.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.cluster.members import set_linger, sizes, watching
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
+from dsm_native._native.lifetime import rules
 from dsm_native.attached import MP_STORE_FILE
 from dsm_native.cluster import expiry
 from dsm_native.exceptions import ClusterExistsError, UsageError

@@ -16,10 +16,10 @@ import weakref
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing, start_native
-from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 from dsm_native._native.cluster.members import release_idle_memory
+from dsm_native._native.lifetime import header
 from dsm_native.exceptions import DSMError
 from dsm_native.health.throttling import HAS_HIGH_LIMIT, avert_throttling
 

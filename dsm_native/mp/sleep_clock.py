@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dsm_native._lifetime.proc import Stat
 from dsm_native._native import steady_time as time
+from dsm_native._native.lifetime.proc import Stat
 
 STEP_SECONDS_MAX = 0.6  # after a longer gap between readings, the reader itself was paused
 

@@ -21,9 +21,9 @@ import termios
 import time
 
 if __package__:
-    from dsm_native._lifetime import limits
+    from dsm_native._native.lifetime import limits
 else:
-    sys.path.append(f"{os.path.dirname(__file__)}/../_lifetime")
+    sys.path.append(f"{os.path.dirname(__file__)}/../_native/lifetime")
     limits = __import__("limits")
 
 POLL_S = 0.05

@@ -6,7 +6,7 @@ next process to open the cluster starts another, and starting any cluster remove
 
 If the cluster expires or has a stored schedule (checkpoints/schedule.py), one guard is *in charge*.
 It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for
-the linger time, and then applies _lifetime/rules.py. Its second thread takes each periodic
+the linger time, and then applies _native/lifetime/rules.py. Its second thread takes each periodic
 checkpoint that no client has taken, and records the time of the last use. Any other guard exits
 with the last process of its unit.
 
@@ -31,10 +31,12 @@ import time
 
 if __package__:
     from dsm_native._base import unit
-    from dsm_native._lifetime import header, limits, rules
+    from dsm_native._native.lifetime import header, limits, rules
     from dsm_native.nodes import store_server, user
 else:
-    sys.path += [f"{os.path.dirname(__file__)}/../{one}" for one in ("nodes", "_base", "_lifetime")]
+    sys.path += [
+        f"{os.path.dirname(__file__)}/{one}" for one in ("", "../_base", "../_native/lifetime")
+    ]
     header, limits, rules = map(__import__, ("header", "limits", "rules"))
     store_server, unit, user = map(__import__, ("store_server", "unit", "user"))
 

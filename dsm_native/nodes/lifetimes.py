@@ -18,7 +18,6 @@ from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.unit import GUARD, find_unit
-from dsm_native._lifetime.header import LINGER_MAX_S as LINGER_MAX_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import (
@@ -32,6 +31,7 @@ from dsm_native._native.cluster.members import (
 )
 from dsm_native._native.cluster.nodes import node_table, worker_table
 from dsm_native._native.hooks import resolve
+from dsm_native._native.lifetime.header import LINGER_MAX_S as LINGER_MAX_S
 from dsm_native.checkpoints.schedule import has_schedule
 from dsm_native.checkpoints.scope import DETACHED_TASKS, has_held_tasks
 from dsm_native.exceptions import DSMError, NodeLostError

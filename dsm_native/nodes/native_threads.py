@@ -17,7 +17,7 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
 from dsm_native._base.threads import importing
-from dsm_native._lifetime.proc import Stat, list_mappings, list_numbers
+from dsm_native._native.lifetime.proc import Stat, list_mappings, list_numbers
 from dsm_native.nodes.thread_limits import NUMBA
 
 _OMP_PAUSE_SOFT = 1

@@ -26,10 +26,10 @@ from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread, guarded, importing, unpatched
 from dsm_native._base.unit import find_unit
-from dsm_native._lifetime.proc import Stat, read_start
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.forks import call_in_child
+from dsm_native._native.lifetime.proc import Stat, read_start
 from dsm_native._native.tasks.lending import accept_message, copy_descriptor
 
 LOG = 0  # the stream for errors on the logger, beside the descriptors 1 and 2

@@ -13,9 +13,9 @@ import os
 import struct
 from collections.abc import Callable
 
-from dsm_native._lifetime.proc import Stat
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.waiting import pidfd_open, process_alive
 from dsm_native.health.failures import recorded
 from dsm_native.nodes.restart import describe_exit

@@ -16,7 +16,7 @@ import signal
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
-from dsm_native._lifetime.proc import Stat
+from dsm_native._native.lifetime.proc import Stat
 from dsm_native.nodes.process_tags import read_tag, write_tag
 
 _PF_EXITING, _PF_FORKNOEXEC = 0x4, 0x40  # flags in /proc/PID/stat

@@ -14,8 +14,8 @@ import signal
 from collections.abc import Iterator
 
 from dsm_native._base.threads import unpatched
-from dsm_native._lifetime import limits
 from dsm_native._native.forks import call_in_child
+from dsm_native._native.lifetime import limits
 from dsm_native.nodes.capture import is_captured
 from dsm_native.nodes.launch import interpreter
 from dsm_native.nodes.strays import kill_strays, release_strays, tag_descendants

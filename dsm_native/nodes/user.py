@@ -7,7 +7,7 @@ file without the package. `descriptor` is that of the control segment.
 import os
 
 if __package__:
-    from dsm_native._lifetime import header
+    from dsm_native._native.lifetime import header
 else:
     header = __import__("header")
 

@@ -27,9 +27,9 @@ from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
-from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks import sigterm
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_self

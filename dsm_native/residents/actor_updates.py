@@ -16,9 +16,9 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.unit import is_worker
-from dsm_native._lifetime.proc import Stat
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import CodeMismatchError, DSMError, UsageError
 from dsm_native.nodes.status import Process, identify_process

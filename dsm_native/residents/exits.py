@@ -12,9 +12,9 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 
 from dsm_native._base.log import warn
 from dsm_native._base.threads import importing, sleep
-from dsm_native._lifetime import limits
-from dsm_native._lifetime.proc import Stat
 from dsm_native._native import steady_time as time
+from dsm_native._native.lifetime import limits
+from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.waiting import process_alive
 from dsm_native.nodes.status import Process
 from dsm_native.nodes.strays import kill_strays

@@ -40,9 +40,9 @@ from typing import Any, NamedTuple
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.unit import read_stops
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
 from dsm_native._native.values import stored_names
 from dsm_native._native.waiting import process_alive, process_self, version_of
 from dsm_native.exceptions import CorruptError, DSMError, KeyNotFoundError, StoreFullError

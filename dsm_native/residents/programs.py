@@ -20,8 +20,8 @@ import zlib
 from typing import NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._lifetime import proc
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import proc
 from dsm_native._native.values import stored_names
 from dsm_native.nodes.launch import PACKAGE_PARENT, make_absolute
 from dsm_native.nodes.preparation import NodeEnvironment, describe_environment, describe_submitter

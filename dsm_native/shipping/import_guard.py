@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
-from dsm_native._lifetime.proc import Stat
 from dsm_native._native import upstream
+from dsm_native._native.lifetime.proc import Stat
 from dsm_native.exceptions import DSMError, UsageError
 
 if TYPE_CHECKING:

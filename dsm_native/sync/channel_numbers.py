@@ -14,9 +14,9 @@ from collections import defaultdict
 from dsm_native._base.beside import can_write_beside
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync.atomics import Counter

@@ -33,9 +33,9 @@ from typing import Any
 
 from dsm_native._base.sockets import open_pair
 from dsm_native._base.threads import Thread
-from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
+from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks.mailbox import LOST, PICKLE
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._native.weak_set import WeakSet

@@ -28,8 +28,8 @@ from typing import Any
 
 from dsm_native import attached
 from dsm_native._base.threads import Thread
-from dsm_native._lifetime.proc import Stat
 from dsm_native._native import steady_time as time
+from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint

@@ -18,7 +18,7 @@ from processes import await_removal, eventually, run
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
-from dsm_native._lifetime.header import DETACHED
+from dsm_native._native.lifetime.header import DETACHED
 from dsm_native.cache import batches
 from dsm_native.cache.waiting import run_locked
 from dsm_native.cli import service

@@ -13,8 +13,8 @@ from processes import await_removal, environment, eventually, node_pids, segment
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
-from dsm_native._lifetime.header import DETACHED
 from dsm_native._native.checkpoints.frames import hash64
+from dsm_native._native.lifetime.header import DETACHED
 from dsm_native.checkpoints import directory, frames
 from dsm_native.cli import service
 

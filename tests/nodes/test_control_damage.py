@@ -17,7 +17,7 @@ from segments import Segment
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
-from dsm_native._lifetime.header import FIELDS
+from dsm_native._native.lifetime.header import FIELDS
 
 AREAS = areas()
 REPAIRED = ("routes", "regions", "node_table", "leftovers", "region_counts")

@@ -12,7 +12,7 @@ import pytest
 from processes import TIMEOUT_S, await_exit, environment, run
 
 import dsm_native as dsm
-from dsm_native._lifetime import limits
+from dsm_native._native.lifetime import limits
 
 LIBRARY = """
 import gzip, pathlib

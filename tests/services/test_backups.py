@@ -19,8 +19,8 @@ from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clear_expired, control_of, read_state
-from dsm_native._lifetime import rules
 from dsm_native._native.cluster.members import LAYOUT_VERSION
+from dsm_native._native.lifetime import rules
 from dsm_native.checkpoints import checkpoint, directory, schedule
 from dsm_native.cli import main
 

@@ -16,7 +16,7 @@ import dsm_native as dsm
 from dsm_native._base.jobs import find_job
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.unit import is_locked
-from dsm_native._lifetime import header
+from dsm_native._native.lifetime import header
 from dsm_native.cluster import expiry
 
 JOB = """

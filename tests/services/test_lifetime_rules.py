@@ -1,4 +1,4 @@
-"""Each row of the table in `_lifetime/rules.py` holds for real processes."""
+"""Each row of the table in `_native/lifetime/rules.py` holds for real processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from units import unit_fixture  # noqa: F401
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of, read_state
 from dsm_native._base.unit import is_locked
-from dsm_native._lifetime import header, rules
+from dsm_native._native.lifetime import header, rules
 from dsm_native.checkpoints import latest, schedule
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cli import main

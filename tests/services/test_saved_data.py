@@ -17,7 +17,7 @@ from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._lifetime import header
+from dsm_native._native.lifetime import header
 from dsm_native.checkpoints import timer
 from dsm_native.cli import main
 from dsm_native.dashboard.page import _state

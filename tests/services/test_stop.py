@@ -18,8 +18,8 @@ from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native._base.unit import is_locked, read_stops
-from dsm_native._lifetime.header import IN_CHARGE
 from dsm_native._native.cluster.members import LOCK_DESCRIPTOR
+from dsm_native._native.lifetime.header import IN_CHARGE
 from dsm_native.cli import main
 from dsm_native.cli.service import stop
 from dsm_native.nodes.guard import Guard

@@ -6,7 +6,7 @@ from processes import run
 PROGRAM = """
 import atexit, gzip, logging.handlers, os, re, sys, threading, time, zipfile
 import dsm_native as dsm
-from dsm_native._lifetime import limits
+from dsm_native._native.lifetime import limits
 
 def set_limits():
     limits.BUSY_S, limits.EXIT_S = {limits}

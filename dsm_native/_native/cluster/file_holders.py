@@ -6,7 +6,7 @@ import contextlib
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 
-from dsm_native._lifetime.proc import Stat
+from dsm_native._native.lifetime.proc import Stat
 
 
 def describe_holders(path: str) -> str:

@@ -50,7 +50,7 @@ cdef extern from * nogil:
     #include "node/service.h"
     #define DSM__JOINED_MAX 256
     #define DSM__STOP_MS 30000u
-    #define DSM__RESTART_MS 5000u /* `KILL_S` of _lifetime/limits.py */
+    #define DSM__RESTART_MS 5000u /* `KILL_S` of _native/lifetime/limits.py */
     static _Atomic(dsm_cluster *) dsm__joined[DSM__JOINED_MAX];
     static atomic_bool dsm__exiting;
 

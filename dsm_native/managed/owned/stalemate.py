@@ -12,8 +12,8 @@ import multiprocessing
 import os
 import threading
 
-from dsm_native._lifetime.proc import read_start
 from dsm_native._native import steady_time as time
+from dsm_native._native.lifetime.proc import read_start
 from dsm_native._native.waiting import process_alive
 from dsm_native.regions.region import DirectRegion
 
