@@ -38,9 +38,9 @@ HOMES = {
     "shipping.text_files": "_receive_copy",
     "tasks.broadcasts": "load_local",
     "tasks.executor": "_reattach_object",
-    "tasks.memory_limit": "MemoryLimit",
+    "_base.memory_limit": "MemoryLimit",
     "tasks.outcomes": "_rebuild_exception",
-    "tasks.settings": "TaskSettings",
+    "_base.task_settings": "TaskSettings",
 }
 
 

@@ -33,6 +33,12 @@ from joblib.parallel import (
 from dsm_native._base.cgroups import processors
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.spare_nodes import spare_nodes
+from dsm_native._base.thread_limits import (
+    NUMBA,
+    build_variables,
+    choose_default,
+    read_user_variables,
+)
 from dsm_native._base.validation import NODES_MAX, check_name
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
@@ -41,12 +47,6 @@ from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native.arrays.shared_views import refer
 from dsm_native.attached import default_candidates, only, own, reattach
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.nodes.thread_limits import (
-    NUMBA,
-    build_variables,
-    choose_default,
-    read_user_variables,
-)
 from dsm_native.shipping.mapped import reduce_array
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import Pickled, pickled

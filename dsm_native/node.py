@@ -22,7 +22,7 @@ import stat
 import sys
 from typing import Any
 
-from dsm_native._base import ending, openmp_binding
+from dsm_native._base import ending, memory_limit, openmp_binding
 from dsm_native._base.threads import Thread, importing
 from dsm_native._native import open_items
 from dsm_native._native.cluster.handle import Handle
@@ -37,7 +37,6 @@ from dsm_native.nodes.capture import is_captured
 from dsm_native.nodes.lifetimes import RECOVER_FROM, RECOVERY_SOURCE, note_command
 from dsm_native.nodes.stopping import may_start
 from dsm_native.shipping import definitions
-from dsm_native.tasks import memory_limit
 
 
 def _let_go_of_file_lock(descriptor: int) -> int:

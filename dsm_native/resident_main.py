@@ -13,6 +13,7 @@ import signal
 import sys
 from types import ModuleType
 
+from dsm_native._base.memory_limit import drop_inherited_ceiling
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native.attached import set_current
 from dsm_native.cluster.cluster import Cluster
@@ -20,7 +21,6 @@ from dsm_native.exceptions import ClosedError, ClusterNotFoundError
 from dsm_native.nodes import output, subprocesses
 from dsm_native.nodes.stopping import drop_root, may_start
 from dsm_native.residents.registry import KEEPER
-from dsm_native.tasks.memory_limit import drop_inherited_ceiling
 
 
 def _run_keeper(name: str, program: str, lock: int) -> None:

@@ -1,1 +1,4 @@
-"""Internal support code for the other packages: validation, threads and cleanup."""
+"""Utilities, and the limits and defaults that the workers of pools and of clusters share.
+
+It imports only `_native` and `exceptions`.
+"""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import ending
 from dsm_native._base.threads import Thread, importing
+from dsm_native._base.worker_defaults import WorkerState
 from dsm_native._native import open_items
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
@@ -29,7 +30,6 @@ from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output, releases, stacks
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.nodes.surroundings import Place, Surroundings, enter_place, read_place
-from dsm_native.nodes.worker_defaults import WorkerState
 from dsm_native.shipping.namespaces import Namespaces
 from dsm_native.tasks import garbage, reuse
 from dsm_native.tasks.initializers import repeat_initializer

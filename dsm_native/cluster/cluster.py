@@ -22,6 +22,7 @@ from dsm_native._base import stale_segments
 from dsm_native._base.per_process import PerProcess, close_values
 from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._base.startup import exit_handlers
+from dsm_native._base.thread_limits import THREADS_MAX
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
     STRIPES,
@@ -57,7 +58,6 @@ from dsm_native.nodes.lifetimes import (
     THREADS_PER_NODE,
     revive,
 )
-from dsm_native.nodes.thread_limits import THREADS_MAX
 from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:

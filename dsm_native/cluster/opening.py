@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Never, overload
 from dsm_native import attached
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.stale_segments import clear_expired
+from dsm_native._base.thread_limits import THREADS_MAX
 from dsm_native._base.validation import (
     START_TIMEOUT_S,
     check_count,
@@ -42,7 +43,6 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, request_nodes, revive
-from dsm_native.nodes.thread_limits import THREADS_MAX
 from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:

@@ -113,7 +113,7 @@ class Tasks(Data):
             UsageError: If a setting is invalid, or `max_tasks_per_child` is set and the cluster has
                 `recovery="none"`.
         """
-        from dsm_native.tasks.settings import check_settings
+        from dsm_native._base.task_settings import check_settings
 
         settings = check_settings(
             retries=0 if retries is None else retries,
@@ -332,7 +332,7 @@ class Tasks(Data):
         scheduler = self._get_scheduler()
         submitter = self._submitters.get((retries, task_timeout))
         if submitter is None:
-            from dsm_native.tasks.settings import check_settings
+            from dsm_native._base.task_settings import check_settings
             from dsm_native.tasks.submitter import Submitter
 
             submitter = Submitter(

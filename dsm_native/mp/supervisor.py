@@ -31,8 +31,8 @@ from dsm_native.mp.stacks import collect_stacks
 from dsm_native.mp.worker import Program
 
 if TYPE_CHECKING:
+    from dsm_native._base.restart import Restarts
     from dsm_native.mp.report import PoolReport
-    from dsm_native.nodes.restart import Restarts
 
 RESULT_FILES_MAX = 8  # more workers share files, at the cost of taking turns to write
 POLL_SECONDS = 0.5  # a worker's own child can keep its sentinel open
@@ -387,7 +387,7 @@ class Supervisor:
 
     def _handle_failed_start(self, place: Place, pid: int, ending: str, code: int | None) -> None:
         try:
-            from dsm_native.nodes.restart import Restarts
+            from dsm_native._base.restart import Restarts
         except (OSError, ImportError):  # no descriptor is free
             place.has_given_up, pause = True, RESTART_SECONDS
         else:

@@ -6,10 +6,9 @@ import os
 import sys
 from typing import Any
 
-from dsm_native._base import openmp_binding
+from dsm_native._base import native_threads, openmp_binding, thread_limits
 from dsm_native._native.tasks.spool import reuse_heap_blocks
 from dsm_native.exceptions import UsageError
-from dsm_native.nodes import native_threads, thread_limits
 
 # Numeric tasks otherwise spend about a tenth of their time on page faults in temporary arrays.
 TEMPORARY_BYTES = 16 << 20

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import openmp_binding
 from dsm_native._base.startup import FIRST_DIRECTORY
+from dsm_native._base.thread_limits import build_environment
 from dsm_native._base.threads import green, importing, sleep
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native.nodes.thread_limits import build_environment
 from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
+from dsm_native._base.restart import Restarts, find_ready_pids
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.unit import GUARD, find_unit
@@ -42,7 +43,6 @@ from dsm_native.nodes.launch import (
     lacks_interpreter,
     require_interpreter,
 )
-from dsm_native.nodes.restart import Restarts, find_ready_pids
 from dsm_native.nodes.stopping import may_start
 
 POLL_S = 0.05  # between checks whether a process that is starting has exited

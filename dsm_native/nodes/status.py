@@ -13,12 +13,12 @@ import os
 import struct
 from collections.abc import Callable
 
+from dsm_native._base.restart import describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.waiting import pidfd_open, process_alive
 from dsm_native.health.failures import recorded
-from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.stacks import WorkerStack
 from dsm_native.nodes.task_errors import Ended
 

@@ -7,6 +7,7 @@ calls these methods, so Ctrl-C does not interrupt them.
 
 from __future__ import annotations
 
+from dsm_native._base.restart import find_ready_pids
 from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
@@ -15,7 +16,6 @@ from dsm_native._native.cluster.nodes import node_state, worker_table
 from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks.mailbox import Mailbox
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.restart import find_ready_pids
 from dsm_native.nodes.status import NodeStatus
 from dsm_native.nodes.stopping import may_start
 from dsm_native.nodes.task_errors import NOT_REPLACED, Ended

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 
 from dsm_native import attached
 from dsm_native._base.stale_segments import FOLDER
+from dsm_native._base.thread_limits import NUMBA, THREADS
+from dsm_native._base.worker_defaults import Defaults, Description
 from dsm_native._native.tasks.worker_channel import ProcessState, SubmitterState
 from dsm_native.nodes import preparation
 from dsm_native.nodes.lifetimes import RECOVER_FROM
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
 from dsm_native.nodes.reloads import find_autoreloading_shell
-from dsm_native.nodes.thread_limits import NUMBA, THREADS
-from dsm_native.nodes.worker_defaults import Defaults, Description
 from dsm_native.shipping import import_guard, script
 
 # A node retains its own values of these.

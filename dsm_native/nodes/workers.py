@@ -15,6 +15,7 @@ import signal
 import subprocess
 import threading
 
+from dsm_native._base.restart import Restarts, describe_exit
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native import steady_time as time
@@ -22,7 +23,6 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import limits
 from dsm_native.nodes.launch import command, load_subprocess, start_process
 from dsm_native.nodes.lifetimes import environment_of
-from dsm_native.nodes.restart import Restarts, describe_exit
 from dsm_native.nodes.strays import kill_strays
 
 

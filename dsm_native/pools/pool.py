@@ -6,6 +6,7 @@ import multiprocessing  # noqa: F401 - first, or its submodule can deadlock with
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
+from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.weak_set import WeakSet
@@ -16,7 +17,6 @@ from dsm_native.exceptions import UsageError
 from dsm_native.pools.mapping import PoolCalls
 from dsm_native.pools.results import ResultIterator
 from dsm_native.tasks.executor import ClusterExecutor, submitter_of
-from dsm_native.tasks.settings import check_settings
 from dsm_native.tasks.submitter import Submitter
 
 

@@ -26,6 +26,7 @@ from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.ending import ACTORS, is_asked
 from dsm_native._base.per_process import PerHandle, PerProcess
+from dsm_native._base.restart import describe_exit
 from dsm_native._base.threads import Thread, green
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
@@ -41,7 +42,6 @@ from dsm_native.exceptions import (
     UsageError,
     WorkerLostError,
 )
-from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.status import ExitWatch, identify_process
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, messages, registry

@@ -21,7 +21,9 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 from dsm_native import attached
 from dsm_native._base.background import run_step
 from dsm_native._base.jobs import describe_other_job
+from dsm_native._base.memory_limit import MemoryLimit
 from dsm_native._base.per_process import PerHandle, PerProcess
+from dsm_native._base.task_settings import TaskSettings
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_count, check_flag
 from dsm_native._native import steady_time as time
@@ -63,8 +65,6 @@ from dsm_native.shipping.pickling import pickled, tasks_are_submitted
 from dsm_native.shipping.sharing import is_mutable
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.inputs import Position, fill_inputs, take_futures
-from dsm_native.tasks.memory_limit import MemoryLimit
-from dsm_native.tasks.settings import TaskSettings
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native import attached
+from dsm_native._base.memory_limit import Limited
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import call_copying
@@ -18,7 +19,6 @@ from dsm_native.residents.ledger import Call, Ledger, open_ledger
 from dsm_native.residents.terminations import start_recording
 from dsm_native.shipping.pickling import pickled
 from dsm_native.tasks.inputs import fill_inputs
-from dsm_native.tasks.memory_limit import Limited
 from dsm_native.tasks.nesting import commit_result
 
 Loaded = tuple[Ledger, str, Call, Callable[[], Any]]

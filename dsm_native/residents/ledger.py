@@ -37,6 +37,7 @@ from functools import cached_property
 from posix import urandom
 from typing import Any, NamedTuple
 
+from dsm_native._base.memory_limit import MemoryLimit
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.unit import read_stops
 from dsm_native._base.validation import OWN_REGIONS
@@ -55,7 +56,6 @@ from dsm_native.residents.registry import NO_PROCESS
 from dsm_native.residents.shared_parts import Part, Reference, SharedParts, split_body
 from dsm_native.residents.storage import discard, restore_headroom, swap, use_headroom
 from dsm_native.residents.terminations import was_terminated
-from dsm_native.tasks.memory_limit import MemoryLimit
 
 STATES = OWN_REGIONS + "detached states"
 RECEIPTS = OWN_REGIONS + "detached receipts"

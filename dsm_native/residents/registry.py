@@ -17,6 +17,7 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from dsm_native._base.restart import describe_exit
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
 from dsm_native._base.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
@@ -28,7 +29,6 @@ from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import DSMError, StoreFullError
 from dsm_native.nodes.launch import command, make_absolute, python_path, start_process
 from dsm_native.nodes.lifetimes import ensure_guard
-from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.status import ExitWatch, Process, identify_process
 from dsm_native.nodes.stopping import may_start
 from dsm_native.nodes.strays import kill_strays

@@ -19,12 +19,13 @@ from typing import Any, NoReturn, TypeVar
 from dsm_native._base.deadline import time_left
 from dsm_native._base.log import warn
 from dsm_native._base.progress import Bar
+from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_count, check_name
+from dsm_native._base.worker_defaults import deliver_records, describe_logging
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
-from dsm_native.nodes.worker_defaults import deliver_records, describe_logging
 from dsm_native.scale.encoding import (
     CALLS_MAX,
     Calls,
@@ -46,7 +47,6 @@ from dsm_native.shipping.pickling import pickle_for_host
 from dsm_native.tasks.broadcasts import Broadcasts
 from dsm_native.tasks.chunk_input import are_stored, preserve_items
 from dsm_native.tasks.maps import rows_of
-from dsm_native.tasks.settings import check_settings
 
 Result = TypeVar("Result")
 

@@ -21,13 +21,13 @@ from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import retain
 from dsm_native._base.stale_segments import FOLDER, detached
 from dsm_native._base.validation import NODES_MAX
+from dsm_native._base.worker_defaults import collect_records, enter_host
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import DSMError, UsageError
-from dsm_native.nodes.worker_defaults import collect_records, enter_host
 from dsm_native.scale.batches import run_entries
 from dsm_native.scale.boards import Board
 from dsm_native.scale.code_changes import follow_code_changes

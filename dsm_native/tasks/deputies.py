@@ -31,6 +31,7 @@ from collections.abc import Callable
 from itertools import chain, takewhile
 from typing import Any
 
+from dsm_native._base.restart import describe_exit
 from dsm_native._base.sockets import open_pair
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
@@ -42,7 +43,6 @@ from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import ClosedError
 from dsm_native.nodes import launch
 from dsm_native.nodes.open_files import warn_if_incomplete
-from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.stacks import WorkerStack
 from dsm_native.nodes.strays import kill_strays
 from dsm_native.nodes.subprocesses import bind_subprocesses, inherit_descriptors, kill_on_close

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import Any, ParamSpec, TypeVar
 
+from dsm_native._base.task_settings import TaskSettings, check_settings
 from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
 from dsm_native._stored import stably_named
@@ -19,7 +20,6 @@ from dsm_native.tasks.broadcasts import Broadcasts, LocalValue
 from dsm_native.tasks.chunk_input import are_stored, preserve_items
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.maps import buffered_results, results_of, rows_of, start_map
-from dsm_native.tasks.settings import TaskSettings, check_settings
 from dsm_native.tasks.submitter import Submitter
 
 Params = ParamSpec("Params")

@@ -15,9 +15,9 @@ import gc
 import weakref
 from collections.abc import Callable
 
+from dsm_native._base.process_size import HAS_RESERVE, read_sizes
 from dsm_native._native import steady_time as time
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.tasks.process_size import HAS_RESERVE, read_sizes
 
 CHECKED_BYTES = 1 << 23  # the arguments that a node loads between two measurements
 GARBAGE_BYTES_MIN = 1 << 25  # the growth that starts a collection, or a quarter of a larger peak

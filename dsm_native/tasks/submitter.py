@@ -15,9 +15,11 @@ from posix import urandom
 from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
+from dsm_native._base.memory_limit import Limited, MemoryLimit
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.spare_nodes import remove_idle, with_added_nodes
+from dsm_native._base.task_settings import TaskSettings
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
 from dsm_native._native.tasks.mailbox import ERROR, ITEM_PICKLE, REFUSED, plain
@@ -31,8 +33,6 @@ from dsm_native.tasks.dependencies import Dependent, encode_others
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.inputs import take_futures
 from dsm_native.tasks.maps import Chunked, Counted
-from dsm_native.tasks.memory_limit import Limited, MemoryLimit
-from dsm_native.tasks.settings import TaskSettings
 
 if TYPE_CHECKING:
     from dsm_native.shipping.functions import Functions

@@ -10,7 +10,7 @@ import pytest
 from processes import environment
 
 from dsm_native import UsageError, mp
-from dsm_native.nodes import thread_limits
+from dsm_native._base import thread_limits
 
 COUNTS = """
 import os, sys
@@ -132,7 +132,7 @@ if __name__ == "__main__":
 def test_default_only_lowers_counts_and_yields_to_a_variable(run_script, method):
     source = """
 import ctypes, os, sys, numpy, threadpoolctl, dsm_native.mp as mp
-from dsm_native.nodes import thread_limits
+from dsm_native._base import thread_limits
 thread_limits.processors = lambda: 8
 ctypes.CDLL("libgomp.so.1")
 threadpoolctl.threadpool_limits({"blas": 6, "openmp": 3})

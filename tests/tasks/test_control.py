@@ -16,7 +16,8 @@ import pytest
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.tasks import cancellation, interrupts, process_size
+from dsm_native._base import process_size
+from dsm_native.tasks import cancellation, interrupts
 
 WAIT_S = 60
 MIB = 1 << 20

@@ -16,7 +16,7 @@ from threadpoolctl import threadpool_info
 
 import dsm_native as dsm
 import dsm_native.joblib_backend
-from dsm_native.nodes.thread_limits import THREADS
+from dsm_native._base.thread_limits import THREADS
 
 marks = []
 

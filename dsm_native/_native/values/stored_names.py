@@ -15,7 +15,10 @@ from typing import Any
 
 PACKAGE = "dsm_native"
 # The modules and folders that have moved, and today's. Both are relative to the package.
-MOVED: dict[str, str] = {}
+MOVED = {
+    "tasks.memory_limit": "_base.memory_limit",
+    "tasks.settings": "_base.task_settings",
+}
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {
     "cluster.opening:_arrive": "_reattach_opened",

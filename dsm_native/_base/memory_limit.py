@@ -19,9 +19,9 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from dsm_native._base.process_size import occupy_reserve, read_sizes
 from dsm_native._native.data_limit import CEILING_MARK, count_exempt_bytes
 from dsm_native._stored import stably_named
-from dsm_native.tasks.process_size import occupy_reserve, read_sizes
 
 EXECUTORS_MAX = 256  # whose usage a worker remembers
 

@@ -13,11 +13,10 @@ from collections import deque
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base import random_generators
+from dsm_native._base import random_generators, thread_limits
 from dsm_native._base.random_generators import Marks, Seeds
 from dsm_native._base.threads import guarded, importing
 from dsm_native._native import upstream
-from dsm_native.nodes import thread_limits
 
 if TYPE_CHECKING:
     from dsm_native._base.worker_logs import LogServer
