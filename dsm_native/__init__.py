@@ -81,16 +81,16 @@ if TYPE_CHECKING:
     from dsm_native import mp as mp
     from dsm_native import scale as scale
     from dsm_native import stores
-    from dsm_native._frozen.api import freeze, thaw
-    from dsm_native._frozen.files import open_frozen, save_frozen
     from dsm_native._native.cluster.ring import HashRing
     from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
     from dsm_native._native.parsing import AnyPath, Count, Duration, Size
     from dsm_native._native.replication.vector_clock import VectorClock
-    from dsm_native.arrays.anonymous import share
-    from dsm_native.arrays.anonymous import zeros as zeros
+    from dsm_native._values.arrays.anonymous import share
+    from dsm_native._values.arrays.anonymous import zeros as zeros
+    from dsm_native._values.arrays.geometry import Tile
+    from dsm_native._values.frozen.api import freeze, thaw
+    from dsm_native._values.frozen.files import open_frozen, save_frozen
     from dsm_native.arrays.array import Array
-    from dsm_native.arrays.geometry import Tile
     from dsm_native.arrays.interop import ArraySegment, Notifier
     from dsm_native.cache.cache import Cache, CacheInfo
     from dsm_native.cache.memoize import Memoized as Memoized
@@ -279,14 +279,14 @@ _EXPORTS = (
     ("health.subscription", True, "Subscription"),
     ("regions.region", True, "Region"),
     ("regions.transaction", True, "Transaction TransactionRegion"),
-    ("_frozen.api", False, "freeze thaw"),
-    ("_frozen.files", False, "open_frozen save_frozen"),
+    ("_values.frozen.api", False, "freeze thaw"),
+    ("_values.frozen.files", False, "open_frozen save_frozen"),
     ("_native.frozen.frozen", False, "FrozenDict FrozenList FrozenSet"),
     ("_native.cluster.ring", False, "HashRing"),
     ("_native.replication.vector_clock", False, "VectorClock"),
-    ("arrays.anonymous", False, "share zeros"),
+    ("_values.arrays.anonymous", False, "share zeros"),
     ("arrays.array", False, "Array"),
-    ("arrays.geometry", False, "Tile"),
+    ("_values.arrays.geometry", False, "Tile"),
     ("arrays.interop", False, "ArraySegment Notifier"),
     ("cache.cache", False, "Cache CacheInfo"),
     ("cache.memoize", False, "Memoized memoize"),
@@ -336,8 +336,8 @@ _EXPORTS = (
 
 _hooks.register("attach", lambda: _import("cluster.cluster").attach)
 _hooks.register("publish_main_names", lambda: _import("shipping.definitions").publish)
-_hooks.register("frozen_images", lambda: _import("_frozen.images"))
-_hooks.register("frozen_pickles", lambda: _import("_frozen.unpickling"))
+_hooks.register("frozen_images", lambda: _import("_values.frozen.images"))
+_hooks.register("frozen_pickles", lambda: _import("_values.frozen.unpickling"))
 _hooks.register("sessions", lambda: _import("regions.sessions"))
 _hooks.register("start_standby", lambda: _import("cluster.standby").start_standby)
 _hooks.register("saved caches", lambda: _import("cache.restoring"))

@@ -14,8 +14,8 @@ Definition = TypeVar("Definition", bound=Callable[..., Any])
 # The modules that define them, relative to the package. Each is imported at first use.
 HOMES = {
     "attached": "reattach reattach_array reattach_object reattach_region",
-    "_frozen.path_references": "_Failure _MissingView load_image",
-    "arrays.subclasses": "rebuild_astropy_table set_attributes",
+    "_values.frozen.path_references": "_Failure _MissingView load_image",
+    "_values.arrays.subclasses": "rebuild_astropy_table set_attributes",
     "cache.cache": "reattach_cache",
     "cache.memoize": "_Place",
     "cluster.opening": "_reattach_opened",

@@ -23,11 +23,11 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_state, node_table
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.values.dtypes import dtype_of
+from dsm_native._values.arrays.geometry import TILE_BYTES, Tile, checked_shape, geometry_of, rows_of
+from dsm_native._values.arrays.shared_views import watch_named
 from dsm_native.arrays.blocks import Reading, Writing
-from dsm_native.arrays.geometry import TILE_BYTES, Tile, checked_shape, geometry_of, rows_of
 from dsm_native.arrays.indexing import close_gaps, find_runs, split_index
 from dsm_native.arrays.operators import ArrayOperators
-from dsm_native.arrays.shared_views import watch_named
 from dsm_native.attached import reattach_array
 from dsm_native.exceptions import (
     KeyNotFoundError,

@@ -10,8 +10,8 @@ from dsm_native._base.validation import check_count, check_region_name
 from dsm_native._native.arrays.array_directory import create_array
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count
+from dsm_native._values.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of
 from dsm_native.arrays.array import Array
-from dsm_native.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of
 from dsm_native.exceptions import KeyNotFoundError, UsageError
 
 

@@ -25,12 +25,12 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 from dsm_native import attached
 from dsm_native._base.validation import check_name
 from dsm_native._base.value_digest import CACHED, ByValue, digest_value, name_definition
-from dsm_native._frozen.bytecode import summarize
-from dsm_native._frozen.fingerprint import ABSENT, Fingerprint
 from dsm_native._native.caches.cache import Bindings, Calls, Omitted, Parameters, call_key
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import missing
 from dsm_native._stored import stably_named
+from dsm_native._values.frozen.bytecode import summarize
+from dsm_native._values.frozen.fingerprint import ABSENT, Fingerprint
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache

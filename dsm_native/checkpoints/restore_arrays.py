@@ -14,7 +14,7 @@ from dsm_native._native.arrays.array import ArrayMap
 from dsm_native._native.arrays.array_directory import create_array, replace_array
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.values.dtypes import dtype_of
-from dsm_native.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of
+from dsm_native._values.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of
 from dsm_native.checkpoints.frames import Frame, FrameReader
 from dsm_native.exceptions import CorruptError, UsageError
 

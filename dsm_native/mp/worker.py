@@ -129,7 +129,7 @@ class _WithGeneratorsByName:
         self._value = value
 
     def __reduce__(self) -> tuple[Any, ...]:
-        file, views = io.BytesIO(), sys.modules.get("dsm_native.arrays.shared_views")
+        file, views = io.BytesIO(), sys.modules.get("dsm_native._values.arrays.shared_views")
         pickler: Any = (views and views.create_process_pickler(file)) or ForkingPickler(file)
         pickler.dispatch_table.update(generator_reducers())
         pickler.dump(self._value)

@@ -32,7 +32,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive
-from dsm_native.arrays.shared_views import refer
+from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,

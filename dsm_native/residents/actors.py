@@ -14,7 +14,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._stored import stably_named
-from dsm_native.arrays.shared_views import refer
+from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import ClosedError, CodeMismatchError, KeyNotFoundError, UsageError
 from dsm_native.nodes.preparation import current_environment
 from dsm_native.nodes.relay import start_relay

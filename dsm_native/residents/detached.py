@@ -31,7 +31,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
 from dsm_native._native.parsing import Count, Duration, as_integer, deadline_of
 from dsm_native._native.values.pickles import call_copying
-from dsm_native.arrays.shared_views import refuse
+from dsm_native._values.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.launch import make_absolute
 from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes

@@ -33,7 +33,7 @@ from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
 from dsm_native._native.huge_pages import SharedMapping
-from dsm_native.arrays.memory_files import create_memfd
+from dsm_native._values.arrays.memory_files import create_memfd
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.scale.boards import Board

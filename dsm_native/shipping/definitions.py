@@ -25,7 +25,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.script_names import frozen_names, pickled_names, published
-from dsm_native.arrays.shared_views import refer
+from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,

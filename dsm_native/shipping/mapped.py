@@ -22,7 +22,7 @@ from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native import upstream
 from dsm_native._native.arrays.files import find_address
 from dsm_native._native.lifetime.proc import list_mappings
-from dsm_native.arrays.subclasses import has_own_pickling, reduce_subclass
+from dsm_native._values.arrays.subclasses import has_own_pickling, reduce_subclass
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import tensors
 

@@ -40,8 +40,8 @@ from dsm_native._native.values.pickles import (
     reducers,
 )
 from dsm_native._stored import stably_named
-from dsm_native.arrays import shared_views
-from dsm_native.arrays.memory_files import Extent
+from dsm_native._values.arrays import shared_views
+from dsm_native._values.arrays.memory_files import Extent
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import (
     deferred,

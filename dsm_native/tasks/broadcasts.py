@@ -19,8 +19,8 @@ from typing import Any
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._native.arrays.files import find_address
 from dsm_native._stored import stably_named
-from dsm_native.arrays.anonymous import zeros
-from dsm_native.arrays.memory_files import Extent, find_extent
+from dsm_native._values.arrays.anonymous import zeros
+from dsm_native._values.arrays.memory_files import Extent, find_extent
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping.packing import pack, split_value, unpack
 from dsm_native.shipping.pickling import pickled

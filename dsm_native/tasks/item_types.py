@@ -16,7 +16,7 @@ from dsm_native._native import containers, upstream
 from dsm_native._native.values.generators import generator_reducers, reduce_global_generator
 from dsm_native._native.values.pickles import is_read_only
 from dsm_native._native.values.record_codec import dump_collecting
-from dsm_native.arrays.shared_views import (
+from dsm_native._values.arrays.shared_views import (
     block_needs_reducer,
     is_frame_block,
     is_shared_buffer,

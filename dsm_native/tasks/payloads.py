@@ -54,7 +54,7 @@ from dsm_native._native.tasks.payload import (
 )
 from dsm_native._native.tasks.worker_channel import Outcome, Task
 from dsm_native._native.values.record_codec import dump_call
-from dsm_native.arrays.shared_views import needs_reducer
+from dsm_native._values.arrays.shared_views import needs_reducer
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,

@@ -148,7 +148,7 @@ class SpillFile:
         info, pid = os.fstat(descriptor), os.getpid()
         link, owned = "", [(descriptor, info.st_ino)]
         if info.st_nlink or not _can_lock(descriptor):
-            from dsm_native.arrays.memory_files import create_memfd
+            from dsm_native._values.arrays.memory_files import create_memfd
 
             try:
                 ledger = create_memfd(name_ledger(info.st_ino))

@@ -40,7 +40,7 @@ from dsm_native._native.tasks.payload import (
 )
 from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import Task
-from dsm_native.arrays.shared_views import count_new_bytes, needs_reducer
+from dsm_native._values.arrays.shared_views import count_new_bytes, needs_reducer
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance, unchanged
 from dsm_native.shipping.namespaces import list_wrapped

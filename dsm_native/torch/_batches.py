@@ -15,7 +15,7 @@ from torch.utils.data._utils.collate import collate_tensor_fn, default_collate_f
 
 from dsm_native._native.upstream import wrap_loader_error
 from dsm_native._native.values import messages
-from dsm_native.arrays.shared_views import count_spanned, set_attributes, set_tensor_state
+from dsm_native._values.arrays.shared_views import count_spanned, set_attributes, set_tensor_state
 from dsm_native.mp.queues import Queue
 
 

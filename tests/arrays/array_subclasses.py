@@ -5,7 +5,7 @@ import weakref
 
 import numpy as np
 
-from dsm_native.arrays.memory_files import find_extent
+from dsm_native._values.arrays.memory_files import find_extent
 
 
 class Column(np.ndarray):

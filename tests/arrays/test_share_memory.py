@@ -19,8 +19,8 @@ from processes import TIMEOUT_S, eventually, run
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native._native.tasks.call_queue import dump_call
-from dsm_native.arrays import memory_files
-from dsm_native.arrays.shared_views import count_new_bytes
+from dsm_native._values.arrays import memory_files
+from dsm_native._values.arrays.shared_views import count_new_bytes
 from dsm_native.shipping.pickling import pickled
 
 SIZE = 1 << 21

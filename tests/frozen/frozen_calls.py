@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dsm_native._native.arrays.files import find_address
 from dsm_native._native.frozen.frozen import locate_view
-from dsm_native.arrays.memory_files import find_extent
+from dsm_native._values.arrays.memory_files import find_extent
 
 remembered = []
 

@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from processes import run
 
 import dsm_native as dsm
-from dsm_native._frozen import bytecode, recent_builds
-from dsm_native._frozen.fingerprint import Fingerprint
+from dsm_native._values.frozen import bytecode, recent_builds
+from dsm_native._values.frozen.fingerprint import Fingerprint
 
 HEADER = """
 import dataclasses, datetime, decimal, enum, functools, pathlib, re, typing
@@ -195,7 +195,9 @@ def test_names_in_compiled_code_are_read_as_dis_reads_them():
 def test_fingerprint_is_the_same_under_every_hash_seed():
     parts = [(template, 1, {index + 1}) for index, template in enumerate(PARTS)]
     script = write_program([*parts, ("def @(): return 'a' in {'a', 'b', 'c'}", 1, set())], 0)
-    script += "\nfrom dsm_native._frozen.fingerprint import *\nprint(Fingerprint(main).digest)"
+    script += (
+        "\nfrom dsm_native._values.frozen.fingerprint import *\nprint(Fingerprint(main).digest)"
+    )
     assert int(run(script).stdout) == int(run(script).stdout)
 
 
@@ -291,7 +293,7 @@ def test_other_version_of_python_keeps_the_file_if_the_source_matches(
 
 
 def test_only_the_folders_of_installers_mark_a_library():
-    from dsm_native._frozen.fingerprint import is_installed
+    from dsm_native._values.frozen.fingerprint import is_installed
 
     folders = "site-packages", "dist-packages", "dist-packer", "my-site-packages"
     found = [is_installed("shop", f"/srv/{folder}/shop.py") for folder in folders]

@@ -41,7 +41,7 @@ UNPICKLE = f"pickle.loads({pickle.dumps(dsm.FrozenList(range(5000)))!r})"
 @pytest.mark.parametrize(
     ("module", "action"),
     [
-        ("dsm_native._frozen.images", UNPICKLE),
+        ("dsm_native._values.frozen.images", UNPICKLE),
         ("dsm_native.cache.cache", "dsm.Cache"),
         ("dsm_native.cluster.cluster", "dsm.Cluster"),
         ("concurrent.futures.thread", "__import__('concurrent.futures.thread')"),

@@ -16,7 +16,7 @@ from processes import eventually, run, started
 from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
-from dsm_native._frozen import drafts, sources
+from dsm_native._values.frozen import drafts, sources
 
 
 class Project:

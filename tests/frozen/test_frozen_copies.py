@@ -13,8 +13,8 @@ import pytest
 from small_shm import run_in_small_shm
 
 import dsm_native as dsm
-from dsm_native._frozen import file_checks
-from dsm_native._frozen.file_format import FrozenFile
+from dsm_native._values.frozen import file_checks
+from dsm_native._values.frozen.file_format import FrozenFile
 
 WEIGHTS = np.arange(80_000.0)  # too large to be verified by each process
 
@@ -94,7 +94,7 @@ def test_proof_for_a_read_only_directory_is_in_the_cache_of_the_user(tmp_path):
     shutil.copy("original", "image/t")
     script = f"""
 import os, dsm_native as dsm
-from dsm_native._frozen import file_checks, file_format
+from dsm_native._values.frozen import file_checks, file_format
 os.environ["XDG_CACHE_HOME"] = "{tmp_path}/cache"
 dsm.open_frozen("image/t")
 file_checks._known.clear()

@@ -21,7 +21,7 @@ from processes import run
 
 import dsm_native as dsm
 import dsm_native.mp
-from dsm_native._frozen import path_references
+from dsm_native._values.frozen import path_references
 
 TABLE = {"rows": [[number, str(number) * 999] for number in range(200)], "set": {1, 2}}
 PARTS = {

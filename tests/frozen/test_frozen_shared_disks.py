@@ -16,7 +16,7 @@ from processes import eventually, started
 import dsm_native as dsm
 import dsm_native.mp
 from dsm_native._base import work_folders
-from dsm_native._frozen import drafts, file_format, images, nfs_files, shared_drafts, sources
+from dsm_native._values.frozen import drafts, file_format, images, nfs_files, shared_drafts, sources
 
 
 def refuse(*_arguments):
@@ -92,7 +92,7 @@ def test_slower_host_keeps_its_draft_and_then_uses_the_faster_ones_file(locks, m
 
 BUILDER = """
 import signal, dsm_native as dsm
-from dsm_native._frozen import drafts, shared_drafts
+from dsm_native._values.frozen import drafts, shared_drafts
 drafts.is_local = shared_drafts.is_local = lambda _: False
 dsm.open_frozen("t", build=lambda: print(flush=True) or signal.pause())
 """

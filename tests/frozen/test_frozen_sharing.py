@@ -17,11 +17,11 @@ from small_shm import run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native._frozen import images
 from dsm_native._native.frozen.frozen import locate_view
 from dsm_native._native.tasks.call_queue import dump_call
 from dsm_native._native.values import messages
 from dsm_native._native.values.view import PinnedBuffer
+from dsm_native._values.frozen import images
 from dsm_native.shipping.pickling import pickled
 
 ROWS = [{"id": number, "tags": [f"tag {number}"]} for number in range(5000)]

@@ -26,9 +26,9 @@ from small_shm import run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native._base import locked_files
-from dsm_native._frozen import drafts, file_origins, sources
-from dsm_native._frozen.file_format import FrozenFile
 from dsm_native._native.frozen import frozen
+from dsm_native._values.frozen import drafts, file_origins, sources
+from dsm_native._values.frozen.file_format import FrozenFile
 
 
 def write(path, text=""):
@@ -450,7 +450,7 @@ def test_failed_or_empty_build_after_an_upgrade_raises_and_leaves_the_file(build
 def test_check_of_a_current_file_opens_no_frozen_source(list_sources, monkeypatch):
     dsm.save_frozen("data/shard.frozen", [1])
     assert is_built(list_sources())
-    monkeypatch.setattr("dsm_native._frozen.source_outputs.FrozenFile", None)
+    monkeypatch.setattr("dsm_native._values.frozen.source_outputs.FrozenFile", None)
     assert not is_built(list_sources())
 
 

@@ -20,7 +20,7 @@ from processes import FREE_THREADED, run, started
 from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
-from dsm_native._frozen.build_files import BuildFile
+from dsm_native._values.frozen.build_files import BuildFile
 
 TWINS = {dict: dsm.FrozenDict, list: dsm.FrozenList, set: dsm.FrozenSet}
 
@@ -229,7 +229,7 @@ dsm.save_frozen(sys.argv[1], read(), stream=list)
 def test_disk_that_fills_at_any_stage_leaves_the_old_file(tmp_path):
     script = f"""
 import errno, os, dsm_native as dsm
-from dsm_native._frozen.build_files import BuildFile
+from dsm_native._values.frozen.build_files import BuildFile
 BuildFile.batch_bytes, path = 1 << 14, "{tmp_path}/table"
 dsm.save_frozen(path, ["old"])
 for count in range(40_000, 0, -500):
@@ -252,7 +252,7 @@ def test_value_that_is_no_stream_needs_only_the_disk_space_of_its_file(tmp_path,
     (disk := tmp_path / "disk").mkdir()
     script = f"""
 import os, types, dsm_native as dsm
-from dsm_native._frozen.build_files import BuildFile
+from dsm_native._values.frozen.build_files import BuildFile
 BuildFile.batch_bytes, path = 1 << 14, "{disk}/table"
 rows = {{str(n): n for n in range(20_000)}}
 model = types.SimpleNamespace(rows=rows)

@@ -16,8 +16,8 @@ import xxhash
 from frozen_images import has_huge_keys, seal
 
 import dsm_native as dsm
-from dsm_native._frozen.file_format import FrozenFile
 from dsm_native._native.frozen.frozen import encode_image
+from dsm_native._values.frozen.file_format import FrozenFile
 
 PLAIN = 1
 LEAVES = [dt.datetime(2024, 5, 6, tzinfo=dt.UTC), Decimal("1.5"), UUID(int=7), 1j, range(3)]

@@ -36,8 +36,8 @@ def fuzz(target, options):
     from readers import TARGETS
 
     from dsm_native import DSMError
-    from dsm_native._frozen import file_objects  # noqa: F401 - so that it is instrumented
     from dsm_native._native.values import keys
+    from dsm_native._values.frozen import file_objects  # noqa: F401 - so that it is instrumented
 
     keys.import_module = import_only_loaded
     for name in INSTRUMENTED:

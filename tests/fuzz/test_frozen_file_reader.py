@@ -12,9 +12,9 @@ from campaigns import choose_seed, length
 from frozen_file_inputs import VALUES, build_file, join_input, list_samples, read_file, strip_image
 
 import dsm_native as dsm
-from dsm_native._frozen.file_format import FrozenFile
-from dsm_native._frozen.unpickling import load_pickle
 from dsm_native._native.frozen.frozen import encode_image
+from dsm_native._values.frozen.file_format import FrozenFile
+from dsm_native._values.frozen.unpickling import load_pickle
 
 
 class Call:

@@ -12,7 +12,7 @@ from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native._native.huge_pages import HUGE_PAGE_BYTES, SharedMapping
-from dsm_native.arrays.memory_files import create_memfd
+from dsm_native._values.arrays.memory_files import create_memfd
 
 PRELUDE = """if True:
         import ctypes, itertools, os, signal, warnings, numpy as np, dsm_native as dsm

@@ -27,7 +27,7 @@ HANDLERS = {
     ],
     "the child must release a descriptor or mapping, even if it never calls the package": [
         "_base/worker_logs.py",
-        "_frozen/drafts.py",
+        "_values/frozen/drafts.py",
         "_native/cluster/members.pyx",
         "_native/primitives/event_loops.py",
         "_native/tasks/wakeup.pxi",

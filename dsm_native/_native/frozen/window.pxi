@@ -1,4 +1,4 @@
-# Part of frozen.pyx: lets a `Scratch` continue in a file (_frozen/build_files.py).
+# Part of frozen.pyx: lets a `Scratch` continue in a file (_values/frozen/build_files.py).
 #
 # All bytes of such a buffer stay readable at `base`, but only the last ones are in private memory.
 # A change of an earlier byte waits until `settle`, which applies all changes in the file's order.

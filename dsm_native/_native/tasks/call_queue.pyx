@@ -234,7 +234,7 @@ def dump_call(call, dump=None):
     cdef list lent = []
     override = check_buffer = held = None
     # A program without arrays of `share` or `zeros` starts sooner without that module.
-    views = modules.get("dsm_native.arrays.shared_views")
+    views = modules.get("dsm_native._values.arrays.shared_views")
     if views is not None and getattr(views, "are_present", bool)():
         held = []
         override, check_buffer = partial(views.refer, held), views.check_buffer

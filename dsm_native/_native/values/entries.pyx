@@ -36,7 +36,7 @@ cdef bint applies_to_entries(object reducer) except -1:
     # PyTorch's would hold a file open for every tensor that was ever stored. Ours protect the
     # copies that stand in for shared memory, but a stored value is an ordinary copy.
     return reducer is not None and getattr(reducer, "__module__", None) not in (
-        "torch.multiprocessing.reductions", "dsm_native.arrays.sent_copies")
+        "torch.multiprocessing.reductions", "dsm_native._values.arrays.sent_copies")
 
 
 cdef inline bint is_serialized(object entry) noexcept:

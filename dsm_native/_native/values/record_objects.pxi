@@ -198,7 +198,7 @@ cdef inline Plan plan_of(Writer *writer, Class *kind) noexcept:
     writer.plan_count += 1
     plan.kind = kind
     plan.names = find_reducer(writer, kind)
-    if is_function(plan.names, b"dsm_native.arrays.sent_copies", b"reduce_array"):
+    if is_function(plan.names, b"dsm_native._values.arrays.sent_copies", b"reduce_array"):
         plan.names = NULL  # `write_array` leaves only the arrays that it protects to that reducer
     plan.form = (form_of(kind, &plan.names) if plan.names == NULL
                  else form_with_reducer(kind, plan.names))

@@ -18,6 +18,17 @@ PACKAGE = "dsm_native"
 MOVED = {
     "tasks.memory_limit": "_base.memory_limit",
     "tasks.settings": "_base.task_settings",
+    "arrays.anonymous": "_values.arrays.anonymous",
+    "arrays.arrow_views": "_values.arrays.arrow_views",
+    "arrays.conversion": "_values.arrays.conversion",
+    "arrays.file_server": "_values.arrays.file_server",
+    "arrays.geometry": "_values.arrays.geometry",
+    "arrays.memory_files": "_values.arrays.memory_files",
+    "arrays.references": "_values.arrays.references",
+    "arrays.sent_copies": "_values.arrays.sent_copies",
+    "arrays.shared_views": "_values.arrays.shared_views",
+    "arrays.subclasses": "_values.arrays.subclasses",
+    "_frozen": "_values.frozen",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

@@ -1,0 +1,7 @@
+"""Values that processes share without a cluster.
+
+- `arrays`: `share` and `zeros`, and the pickling of shared memory by reference
+- `frozen`: `freeze`, frozen files, and the fingerprints of code
+
+It imports `_base` and the layers below that.
+"""

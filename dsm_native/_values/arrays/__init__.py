@@ -1,0 +1,1 @@
+"""Arrays in anonymous shared memory, and their passage between processes."""

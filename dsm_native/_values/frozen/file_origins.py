@@ -1,0 +1,137 @@
+"""Decides whether a frozen file was built by the same code, and from the same paths.
+
+A file of `save_frozen` or of an earlier release records neither. Its first open with `build` stores
+both in a hidden file, so that later changes count.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from dsm_native._native.frozen.frozen import hash_bytes
+from dsm_native._values.frozen.file_format import FrozenFile
+from dsm_native._values.frozen.fingerprint import Fingerprint
+from dsm_native._values.frozen.proofs import (
+    Proofs,
+    hash_fields,
+    locate_beside,
+    read_hidden,
+    write_hidden,
+)
+from dsm_native._values.frozen.recent_builds import hash_build
+from dsm_native._values.frozen.sources import Source
+
+_SUFFIX = ".origin.stamps"  # earlier releases ignore this ending among their sources
+
+
+class Origin:
+    """The `build` and the sources of one call of `open_frozen`.
+
+    Args:
+        build: The function.
+        passed: By its absolute path, each source as the program has passed it.
+    """
+
+    def __init__(self, build: Callable[[], Any], passed: dict[str, str]) -> None:
+        self._build, self._passed = build, passed
+        self._code: Fingerprint | None = None
+        self._fingerprint: tuple[int, int | None] | None = None
+
+    @property
+    def code(self) -> Fingerprint:
+        """The fingerprint of `build`, as of the first use."""
+        self._code = self._code or Fingerprint(self._build)
+        return self._code
+
+    def hash_code(self) -> tuple[int, int | None]:
+        """Return the hashes of the compiled code and of its source, as of the first call."""
+        from dsm_native._values.frozen.syntax import NoSourceError, Sources
+
+        if self._fingerprint is None:
+            portable = None
+            with suppress(NoSourceError, RecursionError):
+                portable = Fingerprint(self._build, hash_code=Sources().hash_code).digest
+            self._fingerprint = self.code.digest, portable
+        return self._fingerprint
+
+    def _get_path(self, source: Source) -> str:
+        if (path := self._passed.get(source.path)) is None:  # the log of a database
+            path = self._passed[source.path.removesuffix("-wal")] + "-wal"
+        return os.path.normpath(path)
+
+    def list_paths(self, sources: list[Source]) -> list[str | None]:
+        """Return each source as it was passed, or None for the file of a loaded module."""
+        from dsm_native._values.frozen.old_code import list_loaded_files
+
+        loaded = list_loaded_files()
+
+        def is_code(path: str) -> bool:
+            files = loaded.get(os.path.basename(path), {}).values()
+            return any(os.path.realpath(it) == os.path.realpath(path) for it in files)
+
+        return [None if is_code(it.path) else self._get_path(it) for it in sources]
+
+    def find_move(self, sources: list[Source], paths: list[str | None]) -> str | None:
+        """Describe a difference from a result of `list_paths`."""
+        for source, path in zip(sources, paths, strict=True):
+            if path not in (None, self._passed.get(source.path)) and path != self._get_path(source):
+                return f"it was built from {path!r} instead of {self._get_path(source)!r}"
+        return None
+
+    def has_same_code(self, file: FrozenFile, recorded: Any, proofs: Proofs) -> bool:
+        """Compare with a result of `hash_code`, which may be from another version of Python."""
+        if recorded[0] == (self._code.digest if self._code else hash_build(self._build)):
+            return True
+        if recorded[1] is None:
+            return False
+        if proofs.has(proof := hash_fields("code", file.code, self.code.digest)):
+            return True
+        if is_same := bool(recorded[1] == self.hash_code()[1]):
+            proofs.add(proof)
+        return is_same
+
+    def infer_paths(self, file: FrozenFile, sources: list[Source]) -> list[str | None]:
+        """Return the `paths` of a file that has only the absolute ones, or not even those."""
+        manifest, paths = file.manifest, self.list_paths(sources)
+        for index, (source, path) in enumerate(zip(sources, paths, strict=True)):
+            if not manifest["places"]:
+                if path is not None and (name := manifest["sources"][index][0]) != source.name:
+                    paths[index] = name
+            elif path is not None:
+                old, new = manifest["places"][index][0], os.path.normpath(source.path)
+                if not (
+                    old == new
+                    or old.endswith(f"/{path}")
+                    or os.path.relpath(old, manifest["directory"])
+                    == os.path.relpath(new, os.path.dirname(file.location))
+                ):
+                    paths[index] = old
+        return paths
+
+    def adopt(self, file: FrozenFile, paths: list[str | None]) -> None:
+        """Record that a file without an origin has this one."""
+        fields = file.code, *self.hash_code(), *paths
+        data = os.fsencode("\0".join("" if it is None else str(it) for it in fields))
+        checksum = b"%016x" % hash_bytes(data)
+        write_hidden(file.location, _SUFFIX, checksum + data, file.status.st_mode & 0o444)
+
+
+def read_origin(file: FrozenFile) -> dict[str, Any] | None:
+    """Return a dict with the `fingerprint` and the `paths` of a file, or None."""
+    if file.manifest["paths"] is not None:
+        return file.manifest
+    for data in read_hidden(file.location, _SUFFIX):
+        if data.startswith(b"%016x%d\0" % (hash_bytes(data[16:]), file.code)):
+            _, compiled, portable, *paths = os.fsdecode(data).split("\0")
+            fingerprint = int(compiled), int(portable) if portable else None
+            return {"fingerprint": fingerprint, "paths": [path or None for path in paths]}
+    return None
+
+
+def remove_origin(location: str) -> None:
+    """Remove the hidden origin of a file that has been replaced."""
+    with suppress(OSError):
+        os.unlink(locate_beside(location, _SUFFIX))
