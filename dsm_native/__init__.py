@@ -85,20 +85,49 @@ if TYPE_CHECKING:
     from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
     from dsm_native._native.parsing import AnyPath, Count, Duration, Size
     from dsm_native._native.replication.vector_clock import VectorClock
+    from dsm_native._store.arrays.array import Array
+    from dsm_native._store.arrays.interop import ArraySegment, Notifier
+    from dsm_native._store.cache.cache import Cache, CacheInfo
+    from dsm_native._store.cache.memoize import Memoized as Memoized
+    from dsm_native._store.cache.memoize import memoize
+    from dsm_native._store.cache.notifications import CacheMessage
+    from dsm_native._store.checkpoints.checkpoint import CheckpointReport
+    from dsm_native._store.checkpoints.filling import FillReport
+    from dsm_native._store.checkpoints.saved import SavedCheckpoint, SavedObject
+    from dsm_native._store.health.detection import Detection
+    from dsm_native._store.health.failures import Failure, NodeEvent
+    from dsm_native._store.health.injection import Damage
+    from dsm_native._store.health.injection import Faults as Faults
+    from dsm_native._store.health.links import Link as Link
+    from dsm_native._store.health.links import Links as Links
+    from dsm_native._store.health.losses import LossReport as LossReport
+    from dsm_native._store.health.reports import CheckReport, NodeInfo
+    from dsm_native._store.health.reports import Rebalance as Rebalance
+    from dsm_native._store.health.subscription import Subscription
+    from dsm_native._store.regions.clock import Clock as Clock
+    from dsm_native._store.regions.consensus import ConsensusRegion, ConsensusStatus
+    from dsm_native._store.regions.consensus_transaction import ConsensusTransaction
+    from dsm_native._store.regions.key_lock import KeyLock
+    from dsm_native._store.regions.region import Region
+    from dsm_native._store.regions.replicated import (
+        AntiEntropyReport,
+        Lag,
+        ReplicatedRegion,
+        Sibling,
+    )
+    from dsm_native._store.regions.sessions import Session
+    from dsm_native._store.regions.trace import TracedMessage
+    from dsm_native._store.regions.transaction import Transaction, TransactionRegion
+    from dsm_native._store.sync.atomics import AtomicArray, Counter
+    from dsm_native._store.sync.barriers import Barrier
+    from dsm_native._store.sync.channels import Channel
+    from dsm_native._store.sync.locks import Condition, Event, Holder, Lock, Semaphore
+    from dsm_native._store.sync.queues import Delivery, Queue
     from dsm_native._values.arrays.anonymous import share
     from dsm_native._values.arrays.anonymous import zeros as zeros
     from dsm_native._values.arrays.geometry import Tile
     from dsm_native._values.frozen.api import freeze, thaw
     from dsm_native._values.frozen.files import open_frozen, save_frozen
-    from dsm_native.arrays.array import Array
-    from dsm_native.arrays.interop import ArraySegment, Notifier
-    from dsm_native.cache.cache import Cache, CacheInfo
-    from dsm_native.cache.memoize import Memoized as Memoized
-    from dsm_native.cache.memoize import memoize
-    from dsm_native.cache.notifications import CacheMessage
-    from dsm_native.checkpoints.checkpoint import CheckpointReport
-    from dsm_native.checkpoints.filling import FillReport
-    from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
     from dsm_native.cluster.cluster import Cluster, attach, current
     from dsm_native.cluster.expiry import clean
     from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
@@ -118,36 +147,12 @@ if TYPE_CHECKING:
         TaskTimeoutError,
         WorkerLostError,
     )
-    from dsm_native.health.detection import Detection
-    from dsm_native.health.failures import Failure, NodeEvent
-    from dsm_native.health.injection import Damage
-    from dsm_native.health.injection import Faults as Faults
-    from dsm_native.health.links import Link as Link
-    from dsm_native.health.links import Links as Links
-    from dsm_native.health.losses import LossReport as LossReport
-    from dsm_native.health.reports import CheckReport, NodeInfo
-    from dsm_native.health.reports import Rebalance as Rebalance
-    from dsm_native.health.subscription import Subscription
     from dsm_native.managed.manager import Manager
     from dsm_native.pools.pool import Pool
-    from dsm_native.regions.clock import Clock as Clock
-    from dsm_native.regions.consensus import ConsensusRegion, ConsensusStatus
-    from dsm_native.regions.consensus_transaction import ConsensusTransaction
-    from dsm_native.regions.key_lock import KeyLock
-    from dsm_native.regions.region import Region
-    from dsm_native.regions.replicated import AntiEntropyReport, Lag, ReplicatedRegion, Sibling
-    from dsm_native.regions.sessions import Session
-    from dsm_native.regions.trace import TracedMessage
-    from dsm_native.regions.transaction import Transaction, TransactionRegion
     from dsm_native.residents.actor_calls import ActorFuture as ActorFuture
     from dsm_native.residents.actors import Actor as Actor
     from dsm_native.residents.detached import DetachedExecutor as DetachedExecutor
     from dsm_native.residents.detached import DetachedFuture as DetachedFuture
-    from dsm_native.sync.atomics import AtomicArray, Counter
-    from dsm_native.sync.barriers import Barrier
-    from dsm_native.sync.channels import Channel
-    from dsm_native.sync.locks import Condition, Event, Holder, Lock, Semaphore
-    from dsm_native.sync.queues import Delivery, Queue
     from dsm_native.tasks.executor import ClusterExecutor as ClusterExecutor
     from dsm_native.tasks.future import TaskFuture as TaskFuture
 
@@ -276,24 +281,24 @@ _EXPORTS = (
     ("cluster.cluster", True, "Cluster attach current"),
     ("cluster.expiry", True, "clean"),
     ("cluster.opening", True, "open"),
-    ("health.subscription", True, "Subscription"),
-    ("regions.region", True, "Region"),
-    ("regions.transaction", True, "Transaction TransactionRegion"),
+    ("_store.health.subscription", True, "Subscription"),
+    ("_store.regions.region", True, "Region"),
+    ("_store.regions.transaction", True, "Transaction TransactionRegion"),
     ("_values.frozen.api", False, "freeze thaw"),
     ("_values.frozen.files", False, "open_frozen save_frozen"),
     ("_native.frozen.frozen", False, "FrozenDict FrozenList FrozenSet"),
     ("_native.cluster.ring", False, "HashRing"),
     ("_native.replication.vector_clock", False, "VectorClock"),
     ("_values.arrays.anonymous", False, "share zeros"),
-    ("arrays.array", False, "Array"),
+    ("_store.arrays.array", False, "Array"),
     ("_values.arrays.geometry", False, "Tile"),
-    ("arrays.interop", False, "ArraySegment Notifier"),
-    ("cache.cache", False, "Cache CacheInfo"),
-    ("cache.memoize", False, "Memoized memoize"),
-    ("cache.notifications", False, "CacheMessage"),
-    ("checkpoints.checkpoint", False, "CheckpointReport"),
-    ("checkpoints.filling", False, "FillReport"),
-    ("checkpoints.saved", False, "SavedCheckpoint SavedObject"),
+    ("_store.arrays.interop", False, "ArraySegment Notifier"),
+    ("_store.cache.cache", False, "Cache CacheInfo"),
+    ("_store.cache.memoize", False, "Memoized memoize"),
+    ("_store.cache.notifications", False, "CacheMessage"),
+    ("_store.checkpoints.checkpoint", False, "CheckpointReport"),
+    ("_store.checkpoints.filling", False, "FillReport"),
+    ("_store.checkpoints.saved", False, "SavedCheckpoint SavedObject"),
     ("cluster.restore", False, "VerifyReport restore verify"),
     ("dashboard.server", False, "Dashboard"),
     ("etcd.application", False, "Application"),
@@ -305,30 +310,30 @@ _EXPORTS = (
     ("etcd.url", False, "EtcdURL"),
     ("exceptions", False, "InitializerError QueueEmptyError QueueFullError TaskTimeoutError"),
     ("exceptions", False, "WorkerLostError"),
-    ("health.detection", False, "Detection"),
-    ("health.failures", False, "Failure NodeEvent"),
-    ("health.injection", False, "Damage Faults"),
-    ("health.links", False, "Link Links"),
-    ("health.losses", False, "LossReport"),
-    ("health.reports", False, "CheckReport NodeInfo Rebalance"),
+    ("_store.health.detection", False, "Detection"),
+    ("_store.health.failures", False, "Failure NodeEvent"),
+    ("_store.health.injection", False, "Damage Faults"),
+    ("_store.health.links", False, "Link Links"),
+    ("_store.health.losses", False, "LossReport"),
+    ("_store.health.reports", False, "CheckReport NodeInfo Rebalance"),
     ("managed.manager", False, "Manager"),
     ("pools.pool", False, "Pool"),
-    ("regions.clock", False, "Clock"),
-    ("regions.consensus", False, "ConsensusRegion ConsensusStatus"),
-    ("regions.consensus_transaction", False, "ConsensusTransaction"),
-    ("regions.key_lock", False, "KeyLock"),
-    ("regions.replicated", False, "AntiEntropyReport Lag ReplicatedRegion Sibling"),
-    ("regions.sessions", False, "Session"),
-    ("regions.trace", False, "TracedMessage"),
+    ("_store.regions.clock", False, "Clock"),
+    ("_store.regions.consensus", False, "ConsensusRegion ConsensusStatus"),
+    ("_store.regions.consensus_transaction", False, "ConsensusTransaction"),
+    ("_store.regions.key_lock", False, "KeyLock"),
+    ("_store.regions.replicated", False, "AntiEntropyReport Lag ReplicatedRegion Sibling"),
+    ("_store.regions.sessions", False, "Session"),
+    ("_store.regions.trace", False, "TracedMessage"),
     ("residents.actor_calls", False, "ActorFuture"),
     ("residents.actors", False, "Actor"),
     ("residents.detached", False, "DetachedExecutor DetachedFuture"),
-    ("sync.atomics", False, "AtomicArray Counter"),
-    ("sync.barriers", False, "Barrier"),
-    ("sync.channels", False, "Channel"),
-    ("sync.locks", False, "Condition Event Holder Lock"),
-    ("sync.locks", False, "Semaphore"),
-    ("sync.queues", False, "Delivery Queue"),
+    ("_store.sync.atomics", False, "AtomicArray Counter"),
+    ("_store.sync.barriers", False, "Barrier"),
+    ("_store.sync.channels", False, "Channel"),
+    ("_store.sync.locks", False, "Condition Event Holder Lock"),
+    ("_store.sync.locks", False, "Semaphore"),
+    ("_store.sync.queues", False, "Delivery Queue"),
     ("tasks.executor", False, "ClusterExecutor"),
     ("tasks.future", False, "TaskFuture"),
     ("", False, "mp scale stores"),
@@ -338,9 +343,9 @@ _hooks.register("attach", lambda: _import("cluster.cluster").attach)
 _hooks.register("publish_main_names", lambda: _import("shipping.definitions").publish)
 _hooks.register("frozen_images", lambda: _import("_values.frozen.images"))
 _hooks.register("frozen_pickles", lambda: _import("_values.frozen.unpickling"))
-_hooks.register("sessions", lambda: _import("regions.sessions"))
+_hooks.register("sessions", lambda: _import("_store.regions.sessions"))
 _hooks.register("start_standby", lambda: _import("cluster.standby").start_standby)
-_hooks.register("saved caches", lambda: _import("cache.restoring"))
+_hooks.register("saved caches", lambda: _import("_store.cache.restoring"))
 _hooks.register("saved tasks", lambda: _import("residents.restoring"))
 _hooks.register("open", lambda: _import("cluster.opening").open)
 _hooks.register("manager", lambda: _import("mp").Manager)

@@ -16,7 +16,7 @@ from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear
 from dsm_native._native.lifetime import rules
-from dsm_native.checkpoints.schedule import save_as_visitor
+from dsm_native._store.checkpoints.schedule import save_as_visitor
 from dsm_native.cluster.expiry import end_as_guard, end_if_expired
 
 

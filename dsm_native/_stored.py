@@ -13,11 +13,11 @@ Definition = TypeVar("Definition", bound=Callable[..., Any])
 
 # The modules that define them, relative to the package. Each is imported at first use.
 HOMES = {
-    "attached": "reattach reattach_array reattach_object reattach_region",
+    "_store.attached": "reattach reattach_array reattach_object reattach_region",
     "_values.frozen.path_references": "_Failure _MissingView load_image",
     "_values.arrays.subclasses": "rebuild_astropy_table set_attributes",
-    "cache.cache": "reattach_cache",
-    "cache.memoize": "_Place",
+    "_store.cache.cache": "reattach_cache",
+    "_store.cache.memoize": "_Place",
     "cluster.opening": "_reattach_opened",
     "etcd.application": "_region_again arrive",
     "managed.dicts": "DictProxy",
@@ -26,7 +26,7 @@ HOMES = {
     "managed.sets": "SetProxy",
     "managed.values": "ArrayProxy NamespaceProxy ValueProxy _same_array",
     "pools.pool": "_same_pool",
-    "regions.sessions": "_reattach_session",
+    "_store.regions.sessions": "_reattach_session",
     "residents.actors": "_reattach_actor",
     "shipping.deferred": "_create_forward_ref _return_argument",
     "shipping.libraries": "_find_method _rebuild_tqdm_lock",

@@ -20,7 +20,7 @@ from typing import Any
 from cachelib import BaseCache
 
 from dsm_native._native.parsing import parse_seconds
-from dsm_native.cache.batches import (
+from dsm_native._store.cache.batches import (
     add_entry,
     add_number,
     await_batch,
@@ -30,7 +30,7 @@ from dsm_native.cache.batches import (
     read_batch,
     read_key,
 )
-from dsm_native.cache.cache import Cache as SharedCache
+from dsm_native._store.cache.cache import Cache as SharedCache
 from dsm_native.cluster.adapters import (
     CacheOfFramework,
     Origin,

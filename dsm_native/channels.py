@@ -38,17 +38,17 @@ from dsm_native._base.validation import OWN_REGIONS, check_count, check_name, ch
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.stalls import StalledError, call_step
-from dsm_native.cache.cache import Cache
-from dsm_native.cache.contents import set_retained
+from dsm_native._store.cache.cache import Cache
+from dsm_native._store.cache.contents import set_retained
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.regions.steps import call_or_defer, run_step
+from dsm_native._store.sync import waiting
+from dsm_native._store.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
+from dsm_native._store.sync.message_store import Body, MessageStore, join_message, split_message
+from dsm_native._store.sync.retention import parse_max_bytes
 from dsm_native.cluster.adapters import cache_name, open_cluster_of, require_cluster
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, StoreFullError, UsageError, VersionConflictError
-from dsm_native.regions.hidden import cached_region
-from dsm_native.regions.steps import call_or_defer, run_step
-from dsm_native.sync import waiting
-from dsm_native.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
-from dsm_native.sync.message_store import Body, MessageStore, join_message, split_message
-from dsm_native.sync.retention import parse_max_bytes
 
 _FLUSHES = OWN_REGIONS + "flushes"  # the name of a layer's cache -> the time of its latest flush
 _SENT_AT = struct.Struct("d")  # precedes the pickle of a message

@@ -26,7 +26,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from dsm_native._native.parsing import parse_count, parse_seconds
 from dsm_native._native.stalls import StalledError, call_plainly, call_step
-from dsm_native.cache.batches import (
+from dsm_native._store.cache.batches import (
     add_entry,
     add_number,
     await_batch,
@@ -36,9 +36,10 @@ from dsm_native.cache.batches import (
     read_batch,
     read_key,
 )
-from dsm_native.cache.cache import Cache as SharedCache
-from dsm_native.cache.settings import parse_bytes
-from dsm_native.cache.storage import NO_VALUE
+from dsm_native._store.cache.cache import Cache as SharedCache
+from dsm_native._store.cache.settings import parse_bytes
+from dsm_native._store.cache.storage import NO_VALUE
+from dsm_native._store.regions.steps import run_step
 from dsm_native.cluster.adapters import (
     CacheOfFramework,
     Origin,
@@ -50,7 +51,6 @@ from dsm_native.cluster.adapters import (
     seconds_left,
 )
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
-from dsm_native.regions.steps import run_step
 
 # Options of Django's own backends and of django-redis that have no meaning in shared memory.
 _IGNORED_OPTIONS = frozenset({

@@ -17,13 +17,19 @@ from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native.cache.batches import await_batch, delete_batch, put_batch, read_batch, read_key
-from dsm_native.cache.cache import Cache
-from dsm_native.cache.waiting import await_change
+from dsm_native._store.cache.batches import (
+    await_batch,
+    delete_batch,
+    put_batch,
+    read_batch,
+    read_key,
+)
+from dsm_native._store.cache.cache import Cache
+from dsm_native._store.cache.waiting import await_change
+from dsm_native._store.regions.hidden import cached_region, versioned
+from dsm_native._store.regions.holders import watch_holder
 from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of, require_cluster
 from dsm_native.exceptions import ClosedError, DSMError, NotOwnerError, VersionConflictError
-from dsm_native.regions.hidden import cached_region, versioned
-from dsm_native.regions.holders import watch_holder
 
 _MUTEXES = OWN_REGIONS + "dogpile"  # key -> (pid, start ticks, serial) of its holder
 _serial = itertools.count()

@@ -44,8 +44,8 @@ from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults
 from dsm_native._native.tasks.worker_endpoint import BatchRun
+from dsm_native._store.attached import default_candidates, only, own, reattach
 from dsm_native._values.arrays.shared_views import refer
-from dsm_native.attached import default_candidates, only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.shipping.mapped import reduce_array
 from dsm_native.shipping.namespaces import name_of

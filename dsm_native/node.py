@@ -27,9 +27,9 @@ from dsm_native._base.threads import Thread, importing
 from dsm_native._native import open_items
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.replication.custom import drive_custom
+from dsm_native._store.attached import set_current
 from dsm_native._worker.exit import DeputyExit, NodeExit
 from dsm_native._worker.runner import TaskRunner
-from dsm_native.attached import set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError, UsageError
 from dsm_native.nodes import releases, subprocesses
@@ -50,7 +50,7 @@ def _let_go_of_file_lock(descriptor: int) -> int:
 def _start_filler(handle: Handle, node: int) -> None:
     """Take part in refilling lost objects, if the cluster was created with `recover_from`."""
     if source := os.environ.pop(RECOVER_FROM, ""):
-        from dsm_native.checkpoints.loss_filler import LossFiller
+        from dsm_native._store.checkpoints.loss_filler import LossFiller
 
         RECOVERY_SOURCE.set(handle, source)
         LossFiller(handle, source, node)
@@ -58,7 +58,7 @@ def _start_filler(handle: Handle, node: int) -> None:
 
 def _find_protocol(handle: Handle, number: int) -> Any:
     with importing:  # most nodes run no custom protocol, and start sooner without these modules
-        from dsm_native.regions.consensus import find_protocol
+        from dsm_native._store.regions.consensus import find_protocol
 
     return find_protocol(handle, number)
 

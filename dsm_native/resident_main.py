@@ -15,7 +15,7 @@ from types import ModuleType
 
 from dsm_native._base.memory_limit import drop_inherited_ceiling
 from dsm_native._native.cluster.handle import VISITOR, Handle
-from dsm_native.attached import set_current
+from dsm_native._store.attached import set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError
 from dsm_native.nodes import output, subprocesses

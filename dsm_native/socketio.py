@@ -25,13 +25,13 @@ from dsm_native._native.parsing import Count, Size
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._store.regions.steps import run_step
+from dsm_native._store.sync.channels import Channel, parse_history
+from dsm_native._store.sync.listeners import drop_read_messages, publish_position
+from dsm_native._store.sync.retention import Retention, parse_max_bytes
 from dsm_native.cluster.adapters import LINGER_S, open_cluster_of, require_cluster
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError, StoreFullError
-from dsm_native.regions.steps import run_step
-from dsm_native.sync.channels import Channel, parse_history
-from dsm_native.sync.listeners import drop_read_messages, publish_position
-from dsm_native.sync.retention import Retention, parse_max_bytes
 
 _RETRY_S = 1.0  # after a failure of the cluster
 _POLL_S = 0.005  # under eventlet, in which a wait would block all other greenlets

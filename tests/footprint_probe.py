@@ -40,7 +40,7 @@ ENTRIES = {
     "dsm.Cluster": "cluster = enter(dsm.Cluster(1, name=name, **small)); cluster['key'] = 1",
     "data_dir=": "cluster = enter(dsm.open(name, data_dir=folder, **small)); cluster['key'] = 1",
     'write="back"': """
-from dsm_native.cache import maintenance
+from dsm_native._store.cache import maintenance
 maintenance._SAVER_LINGER_S = float("inf")
 cluster = enter(dsm.open(name, **small))
 cache = cluster.cache("rows", store=dsm.stores.SQLite(folder + "/rows.db", "rows"), write="back")

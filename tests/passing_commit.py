@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dsm_native.regions import transaction
-from dsm_native.regions.region import DirectRegion
+from dsm_native._store.regions import transaction
+from dsm_native._store.regions.region import DirectRegion
 
 ABSENT = object()
 

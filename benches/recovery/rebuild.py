@@ -17,7 +17,7 @@ import dsm_native as dsm
 from benches.harness.rounds import Findings, percentiles, ratio, timed_each
 from benches.harness.targets import Target
 from benches.harness.workload import Population, value_of
-from dsm_native.health.failures import NodeEvent
+from dsm_native._store.health.failures import NodeEvent
 
 VALUE_BYTES = 1 << 20
 COPY_BYTES = 64 << 20

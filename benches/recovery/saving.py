@@ -22,7 +22,7 @@ from benches.harness.rounds import Findings, Measurement, ratio
 from benches.harness.targets import Target
 from benches.harness.workload import value_of
 from benches.peers.peer import PeerAbsentError
-from dsm_native.checkpoints.directory import read_header, valid_manifests
+from dsm_native._store.checkpoints.directory import read_header, valid_manifests
 
 WRITES_PER_S = 1000
 BATCH = 10_000

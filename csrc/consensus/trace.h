@@ -1,4 +1,4 @@
-/* Traces of the messages of a consensus region (dsm_native/regions/trace.py).
+/* Traces of the messages of a consensus region (dsm_native/_store/regions/trace.py).
  *
  * Members put each message into a named queue while a listener renews its deadline, so tracing ends
  * when the listener dies. Without a listener a message costs one load. A slow listener misses some.

@@ -24,7 +24,6 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from dsm_native import attached
 from dsm_native._base import ending
 from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, guarded
@@ -35,6 +34,7 @@ from dsm_native._native.cluster.nodes import node_state
 from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks.worker_endpoint import flush_c_output
 from dsm_native._native.values.pickles import get_pid
+from dsm_native._store import attached
 from dsm_native._worker import objects
 from dsm_native.cluster.cluster import Cluster, _close_all
 from dsm_native.exceptions import ClosedError, DSMError

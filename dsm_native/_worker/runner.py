@@ -22,11 +22,11 @@ from dsm_native._native.cluster.members import Reader, watching
 from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
+from dsm_native._store.health.failures import DEATHS, MISSED, event_of
 from dsm_native._worker.exit import flush_output, list_write_back_caches
 from dsm_native._worker.initialized_places import InitializedPlaces
 from dsm_native.cluster.residents import Caretaker
 from dsm_native.exceptions import ClosedError, CodeMismatchError, CorruptError, DSMError
-from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output, releases, stacks
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.nodes.surroundings import Place, Surroundings, enter_place, read_place
@@ -125,7 +125,7 @@ class TaskRunner:
         return True
 
     def _is_replaceable(self) -> bool:
-        from dsm_native.health.detection import unpacked
+        from dsm_native._store.health.detection import unpacked
 
         return unpacked(watching(self.endpoint.handle))[1] != "none"
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dsm_native._native import steady_time as time
+from dsm_native._store.health.reports import NodeInfo
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import NodeLostError, UsageError
-from dsm_native.health.reports import NodeInfo
 
 PAUSE_S = (0.02, 0.4)  # a short pause must be tolerated, and a long one detected
 BYTES_FLIPPED = (1, 64)

@@ -9,8 +9,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+from dsm_native._store.regions.region import Region
 from dsm_native.exceptions import VersionConflictError
-from dsm_native.regions.region import Region
 from dsm_native.testing.recorder import Recorder
 
 SIZES = (8, 8, 8, 96, 1504, 4096)

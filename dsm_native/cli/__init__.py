@@ -74,8 +74,8 @@ def _start(arguments: argparse.Namespace) -> int:
 
 
 def _trace(arguments: argparse.Namespace) -> int:
-    from dsm_native.regions.consensus import ConsensusRegion
-    from dsm_native.regions.trace import chart
+    from dsm_native._store.regions.consensus import ConsensusRegion
+    from dsm_native._store.regions.trace import chart
 
     with visit(arguments.name, writes=False) as cluster:
         if arguments.region not in cluster.regions:

@@ -11,14 +11,14 @@ from dsm_native._base import other_releases, stale_segments
 from dsm_native._base.printable import format_size
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
-from dsm_native.attached import MP_STORE_FILE
+from dsm_native._store.attached import MP_STORE_FILE
+from dsm_native._store.health.failures import Failure
+from dsm_native._store.health.stats import lifetime_text, saving_text, state_text
 from dsm_native.cli.output import emit
 from dsm_native.cli.top import inventory_lines
 from dsm_native.cluster import expiry
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
-from dsm_native.health.failures import Failure
-from dsm_native.health.stats import lifetime_text, saving_text, state_text
 
 FAILURES_SHOWN = 8
 

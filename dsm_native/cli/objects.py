@@ -14,7 +14,7 @@ from typing import Any
 
 from dsm_native._base.printable import escape_controls
 from dsm_native._native.cluster.census import list_records
-from dsm_native.cache.contents import Contents, cache_names
+from dsm_native._store.cache.contents import Contents, cache_names
 from dsm_native.cli.output import emit, emit_error
 from dsm_native.cli.removal import delete_entries
 from dsm_native.cli.syntax import find_json_error, format_key, parse_input, parse_key, parse_value

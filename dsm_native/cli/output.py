@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from dsm_native._base.printable import escape_controls, escape_line
-from dsm_native.health.stats import plain
+from dsm_native._store.health.stats import plain
 
 
 def emit(

@@ -12,9 +12,9 @@ from typing import Any, cast
 
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.census import list_records
-from dsm_native.cache.contents import Contents
-from dsm_native.cache.notifications import Notifier
-from dsm_native.cache.writes import forget
+from dsm_native._store.cache.contents import Contents
+from dsm_native._store.cache.notifications import Notifier
+from dsm_native._store.cache.writes import forget
 from dsm_native.cli.output import emit, emit_error
 from dsm_native.cli.syntax import parse_key
 from dsm_native.cluster.cluster import visit
@@ -82,7 +82,7 @@ def cancel_tasks(arguments: argparse.Namespace) -> int:
 
 def delete_channels(arguments: argparse.Namespace) -> int:
     """Delete channels with their messages."""
-    from dsm_native.sync.channels import open_channel
+    from dsm_native._store.sync.channels import open_channel
 
     def delete(text: str) -> str:
         if (name := _find_name(text, names)) is None:

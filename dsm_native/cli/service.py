@@ -22,14 +22,14 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import clear
 from dsm_native._native.lifetime import rules
-from dsm_native.checkpoints.schedule import (
+from dsm_native._store.checkpoints.schedule import (
     STOPPED_PIDS,
     has_schedule,
     is_restored,
     save_after_stop,
     save_if_scheduled,
 )
-from dsm_native.checkpoints.visits import attach_reader
+from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.expiry import has_write_back_cache
 from dsm_native.cluster.opening import open as join
@@ -159,7 +159,7 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
 
 
 def _drain_caches(handle: Handle) -> None:
-    from dsm_native.cache import draining
+    from dsm_native._store.cache import draining
 
     problem = ""
     with contextlib.suppress(DSMError):  # a corrupt cluster must still stop

@@ -22,19 +22,19 @@ from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_flag, 
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import sizes
-from dsm_native.cache.cache import Cache
-from dsm_native.cache.contents import Entries, cache_names, set_retained
-from dsm_native.cache.opening import check_write_strategy, record_setting
-from dsm_native.cache.settings import NAME_BYTES_MAX, CacheSettings
-from dsm_native.cache.storage import Storage
-from dsm_native.cache.waiting import run_locked
+from dsm_native._store.cache.cache import Cache
+from dsm_native._store.cache.contents import Entries, cache_names, set_retained
+from dsm_native._store.cache.opening import check_write_strategy, record_setting
+from dsm_native._store.cache.settings import NAME_BYTES_MAX, CacheSettings
+from dsm_native._store.cache.storage import Storage
+from dsm_native._store.cache.waiting import run_locked
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync.locks import Lock
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import check_as_visitor
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import UsageError, VersionConflictError
-from dsm_native.regions.hidden import cached_region
-from dsm_native.sync.locks import Lock
 
 LINGER_S = 60.0
 # Cache name -> whether an adapter that separates prefixes has created it, or has finished copying.

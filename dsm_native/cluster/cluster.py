@@ -17,7 +17,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.per_process import PerProcess, close_values
 from dsm_native._base.spare_nodes import remove_idle
@@ -39,8 +38,11 @@ from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.lifetime import rules
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
-from dsm_native.checkpoints.visits import attach_reader
+from dsm_native._store import attached
+from dsm_native._store.checkpoints.final import SaveLock, retry_if_interrupted
+from dsm_native._store.checkpoints.visits import attach_reader
+from dsm_native._store.health import unlinking
+from dsm_native._store.health.log import EventLog
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.expiry import end_if_expired
 from dsm_native.cluster.maintenance import Maintenance
@@ -51,8 +53,6 @@ from dsm_native.cluster.saving import Saving
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
-from dsm_native.health import unlinking
-from dsm_native.health.log import EventLog
 from dsm_native.nodes.lifetimes import (
     RECOVERY_SOURCE,
     THREADS_PER_NODE,
@@ -61,9 +61,9 @@ from dsm_native.nodes.lifetimes import (
 from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:
-    from dsm_native.checkpoints.loss_filler import LossFiller
+    from dsm_native._store.checkpoints.loss_filler import LossFiller
+    from dsm_native._store.health.detection import Detection
     from dsm_native.dashboard.server import Dashboard
-    from dsm_native.health.detection import Detection
 
 DEFAULT_REGION = "default"
 FINALIZER_PRIORITY = -1000  # runs after the other finalizers of `multiprocessing`
@@ -72,7 +72,7 @@ FINALIZER_PRIORITY = -1000  # runs after the other finalizers of `multiprocessin
 def _recovery_source(recover_from: Any, checkpoint_path: Any, recovery: str) -> str | None:
     if recover_from is None:
         return None
-    from dsm_native.checkpoints.loss_filler import check_recover_from
+    from dsm_native._store.checkpoints.loss_filler import check_recover_from
 
     return check_recover_from(recover_from, checkpoint_path, recovery)
 
@@ -216,7 +216,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
             if self._detached:
                 self._handle.detach()
             if schedule is not None:
-                from dsm_native.checkpoints.request import SavingRequest
+                from dsm_native._store.checkpoints.request import SavingRequest
 
                 path = SavingRequest(self.name, *schedule).join(self._handle)
                 self._start_timer(schedule[0], path, lambda: True)
@@ -228,7 +228,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
 
     def _start_filler(self, source: str | None) -> None:
         if source is not None:
-            from dsm_native.checkpoints.loss_filler import LossFiller
+            from dsm_native._store.checkpoints.loss_filler import LossFiller
 
             RECOVERY_SOURCE.set(self._handle, source)
             self._filler = LossFiller(self._handle, source)

@@ -14,6 +14,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from dsm_native._base.validation import OWN_REGIONS, check_level, check_region_name
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import RegionReader
+from dsm_native._store.regions.hidden import expiring_regions
+from dsm_native._store.regions.kinds import open_region
+from dsm_native._store.regions.region import DirectRegion, Region
+from dsm_native._store.regions.transaction import RETRIES, Result, Transaction
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
     CorruptError,
@@ -22,19 +26,15 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.nodes.lifetimes import request_nodes
-from dsm_native.regions.hidden import expiring_regions
-from dsm_native.regions.kinds import open_region
-from dsm_native.regions.region import DirectRegion, Region
-from dsm_native.regions.transaction import RETRIES, Result, Transaction
 
 if TYPE_CHECKING:
     from types import EllipsisType
 
-    from dsm_native.arrays.array import Array
-    from dsm_native.cache.cache import Cache
-    from dsm_native.health.links import Links
-    from dsm_native.regions.clock import Clock
-    from dsm_native.regions.sessions import Session
+    from dsm_native._store.arrays.array import Array
+    from dsm_native._store.cache.cache import Cache
+    from dsm_native._store.health.links import Links
+    from dsm_native._store.regions.clock import Clock
+    from dsm_native._store.regions.sessions import Session
 
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -146,8 +146,8 @@ class Data(ClusterState):
 
     def _open_expiring(self, name: str, ttl: Duration | None, max_bytes: Size | None) -> Cache:
         """Open a region as a cache. A new `ttl` must come from another process, as in a deploy."""
-        from dsm_native.cache.opening import expiring_settings
-        from dsm_native.cache.settings import optional_seconds
+        from dsm_native._store.cache.opening import expiring_settings
+        from dsm_native._store.cache.settings import optional_seconds
 
         seconds, key = optional_seconds("ttl", ttl), (os.getpid(), name)
         with self._recording_refusal():
@@ -172,7 +172,7 @@ class Data(ClusterState):
         self._refusals.forget()
 
     def _prepare_replicated(self, region: Region) -> None:
-        from dsm_native.regions.replicated import ResolvingRegion
+        from dsm_native._store.regions.replicated import ResolvingRegion
 
         if not self._is_visitor:
             request_nodes(self._handle)  # the nodes propagate changes between the replicas
@@ -194,21 +194,21 @@ class Data(ClusterState):
         Raises:
             UsageError: If there is no such node, or the token is invalid.
         """
-        from dsm_native.regions.sessions import Session
+        from dsm_native._store.regions.sessions import Session
 
         return Session(self, home, after)  # type: ignore[arg-type]
 
     @property
     def clock(self) -> Clock:
         """The clock that timestamps the writes of replicated regions."""
-        from dsm_native.regions.clock import Clock
+        from dsm_native._store.regions.clock import Clock
 
         return Clock(self._handle)
 
     @property
     def links(self) -> Links:
         """The emulated links between nodes, which can be delayed or cut. See `Links`."""
-        from dsm_native.health.links import Links
+        from dsm_native._store.health.links import Links
 
         return Links(self._handle)
 
@@ -277,8 +277,8 @@ class Data(ClusterState):
             UsageError: If a setting is invalid or contradicts the existing cache.
         """
         given = locals()
-        from dsm_native.cache.opening import open_cache
-        from dsm_native.cache.settings import CacheSettings
+        from dsm_native._store.cache.opening import open_cache
+        from dsm_native._store.cache.settings import CacheSettings
 
         settings = CacheSettings(*(given[field] for field in CacheSettings._fields))
         with self._recording_refusal():
@@ -329,7 +329,7 @@ class Data(ClusterState):
             UsageError: If a setting is invalid or differs from that of the existing array.
             StoreFullError: If there is not enough shared memory.
         """
-        from dsm_native.arrays.opening import open_array
+        from dsm_native._store.arrays.opening import open_array
 
         return open_array(
             self._handle, name, shape, dtype, order, tile_rows, replication_factor, undo

@@ -13,7 +13,6 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from dsm_native import attached
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.spare_nodes import remove_idle, spare_nodes
 from dsm_native._base.stale_segments import control_of, segment_of
@@ -41,6 +40,7 @@ from dsm_native._native.cluster.nodes import (
 )
 from dsm_native._native.lifetime import limits
 from dsm_native._native.parsing import Count, Duration, Size, as_real
+from dsm_native._store import attached
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.launch import require_interpreter
@@ -54,7 +54,7 @@ from dsm_native.nodes.lifetimes import (
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.ring import HashRing
-    from dsm_native.health.reports import Rebalance
+    from dsm_native._store.health.reports import Rebalance
 
 POLL_S = 0.005
 IDLE_REPLY_S = 0.5  # the time that an idle node gets to answer
@@ -196,7 +196,7 @@ class Elastic(Tasks):
             UsageError: If called on a node of this cluster, or if `recovery="none"`.
             NodeLostError: If the new processes do not become ready.
         """
-        from dsm_native.health.detection import unpacked
+        from dsm_native._store.health.detection import unpacked
 
         require_interpreter("restart the nodes", NodeLostError)
         handle, end = self._handle, math.inf
@@ -305,7 +305,7 @@ class Elastic(Tasks):
         """The current progress of the rebalance."""
         from dataclasses import fields
 
-        from dsm_native.health.reports import Rebalance
+        from dsm_native._store.health.reports import Rebalance
 
         state = balance_state(self._handle)
         state["reason"] = _reason(state)

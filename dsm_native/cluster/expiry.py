@@ -22,10 +22,10 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import LAYOUT_VERSION, sizes
 from dsm_native._native.lifetime import header, rules
-from dsm_native.attached import MP_PRIVATE
-from dsm_native.checkpoints import schedule
-from dsm_native.checkpoints.scope import DETACHED_TASKS
-from dsm_native.checkpoints.visits import attach_reader
+from dsm_native._store.attached import MP_PRIVATE
+from dsm_native._store.checkpoints import schedule
+from dsm_native._store.checkpoints.scope import DETACHED_TASKS
+from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native.exceptions import CorruptError, DSMError
 
 LAST_USE_LAG_S = 2.0  # how much older than the last client's death the record of a use can be
@@ -47,7 +47,7 @@ def describe_hold(handle: Handle) -> str:
         return ""
     with contextlib.suppress(CorruptError):  # that data is lost already
         if has_write_back_cache(handle):
-            from dsm_native.cache.draining import list_dirty
+            from dsm_native._store.cache.draining import list_dirty
 
             if caches := list_dirty(handle):
                 return f"unsaved values of cache {caches[0].name!r}"
@@ -110,7 +110,7 @@ def _flush_workers(handle: Handle) -> None:
     """Have the nodes and actors that have outlived the clients save their write-back caches."""
     with contextlib.suppress(CorruptError):
         if has_write_back_cache(handle) and schedule.has_other_processes(handle):
-            from dsm_native.cache.draining import await_saves
+            from dsm_native._store.cache.draining import await_saves
 
             await_saves(handle)
 

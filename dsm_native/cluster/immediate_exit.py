@@ -22,14 +22,14 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.array_directory import array_names, find_array
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header, proc
-from dsm_native.checkpoints import timer
-from dsm_native.checkpoints.directory import has_writer, is_locked_by_backup
-from dsm_native.checkpoints.final import retry_if_interrupted
-from dsm_native.checkpoints.pending import name_pending, save_pending
-from dsm_native.checkpoints.schedule import restores_from
-from dsm_native.checkpoints.visits import list_savers
+from dsm_native._store.checkpoints import timer
+from dsm_native._store.checkpoints.directory import has_writer, is_locked_by_backup
+from dsm_native._store.checkpoints.final import retry_if_interrupted
+from dsm_native._store.checkpoints.pending import name_pending, save_pending
+from dsm_native._store.checkpoints.schedule import restores_from
+from dsm_native._store.checkpoints.visits import list_savers
+from dsm_native._store.sync.channel_numbers import seal_log
 from dsm_native.exceptions import DSMError, LockTimeoutError, UsageError
-from dsm_native.sync.channel_numbers import seal_log
 
 POLL_S = 0.25
 STALL_S = 1.0  # after which a save that cannot advance is left to the guard

@@ -17,15 +17,22 @@ from dsm_native._native.cluster.census import list_records, measure_objects
 from dsm_native._native.cluster.check import counters
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import measure_store_file, sizes
-from dsm_native.cache.contents import BOUNDS, ENTRIES, FAILURES, cache_names, cache_sizes, lookup
-from dsm_native.cache.reads import read_totals
-from dsm_native.checkpoints.schedule import describe_schedule
+from dsm_native._store.cache.contents import (
+    BOUNDS,
+    ENTRIES,
+    FAILURES,
+    cache_names,
+    cache_sizes,
+    lookup,
+)
+from dsm_native._store.cache.reads import read_totals
+from dsm_native._store.checkpoints.schedule import describe_schedule
+from dsm_native._store.health.stats import shared_by_name
+from dsm_native._store.regions.replicated import ReplicatedRegion
+from dsm_native._store.sync import channels, queues
 from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import DSMError
-from dsm_native.health.stats import shared_by_name
 from dsm_native.nodes.lifetimes import LINGER_MAX_S
-from dsm_native.regions.replicated import ReplicatedRegion
-from dsm_native.sync import channels, queues
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster

@@ -19,14 +19,15 @@ from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of, excluding_clients, is_used
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native._native.lifetime import header
-from dsm_native.checkpoints import replacement, schedule, timer
-from dsm_native.checkpoints.chain import describe_time, find_intact
-from dsm_native.checkpoints.directory import writing
-from dsm_native.checkpoints.latest import is_schedule_directory, read_latest
-from dsm_native.checkpoints.listing import is_empty
-from dsm_native.checkpoints.request import SavingRequest
-from dsm_native.checkpoints.set_aside import prune_sets
-from dsm_native.checkpoints.visits import attach_reader, count_finished_visits
+from dsm_native._store.checkpoints import replacement, schedule, timer
+from dsm_native._store.checkpoints.chain import describe_time, find_intact
+from dsm_native._store.checkpoints.directory import writing
+from dsm_native._store.checkpoints.latest import is_schedule_directory, read_latest
+from dsm_native._store.checkpoints.listing import is_empty
+from dsm_native._store.checkpoints.request import SavingRequest
+from dsm_native._store.checkpoints.set_aside import prune_sets
+from dsm_native._store.checkpoints.visits import attach_reader, count_finished_visits
+from dsm_native._store.health.log import INFO, get_logger
 from dsm_native.cluster.expiry import adopt
 from dsm_native.exceptions import (
     ClosedError,
@@ -35,7 +36,6 @@ from dsm_native.exceptions import (
     LayoutError,
     UsageError,
 )
-from dsm_native.health.log import INFO, get_logger
 
 _END_TIMEOUT_S = 5.0  # for the nodes of another layout
 

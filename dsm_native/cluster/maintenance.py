@@ -14,10 +14,10 @@ from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.lifetimes import request_nodes
 
 if TYPE_CHECKING:
-    from dsm_native.checkpoints.checkpoint import CheckpointReport
-    from dsm_native.checkpoints.filling import FillReport
-    from dsm_native.health.losses import LossReport
-    from dsm_native.health.reports import CheckReport
+    from dsm_native._store.checkpoints.checkpoint import CheckpointReport
+    from dsm_native._store.checkpoints.filling import FillReport
+    from dsm_native._store.health.losses import LossReport
+    from dsm_native._store.health.reports import CheckReport
 
 
 class Maintenance(Data, Nodes):
@@ -40,8 +40,8 @@ class Maintenance(Data, Nodes):
         Raises:
             LockTimeoutError: If a stopped process holds a stripe.
         """
-        from dsm_native.arrays.array import check_array
-        from dsm_native.health.checking import check_primitives
+        from dsm_native._store.arrays.array import check_array
+        from dsm_native._store.health.checking import check_primitives
 
         report = self._check_objects(repair)
         report = report.joined(*check_primitives(self._handle, repair))
@@ -50,7 +50,7 @@ class Maintenance(Data, Nodes):
         return report
 
     def _check_objects(self, repair: bool) -> CheckReport:
-        from dsm_native.health.checking import check_objects
+        from dsm_native._store.health.checking import check_objects
 
         def start_nodes() -> None:
             with contextlib.suppress(NodeLostError):  # the report then shows the broken segment
@@ -67,7 +67,7 @@ class Maintenance(Data, Nodes):
         Returns:
             A `LossReport`.
         """
-        from dsm_native.health.losses import find_lost
+        from dsm_native._store.health.losses import find_lost
 
         return find_lost(self._handle, self._all_regions())
 
@@ -80,7 +80,7 @@ class Maintenance(Data, Nodes):
         Raises:
             LockTimeoutError: If a stopped process holds a stripe.
         """
-        from dsm_native.health.losses import accept_lost
+        from dsm_native._store.health.losses import accept_lost
 
         return accept_lost(self._handle, self._all_regions())
 
@@ -108,8 +108,8 @@ class Maintenance(Data, Nodes):
             LockTimeoutError: If a stopped process holds a stripe.
             StoreFullError: If there is not enough shared memory.
         """
-        from dsm_native.checkpoints.directory import path_of
-        from dsm_native.checkpoints.filling import fill_lost
+        from dsm_native._store.checkpoints.directory import path_of
+        from dsm_native._store.checkpoints.filling import fill_lost
 
         return fill_lost(self._handle, os.path.abspath(path_of(path)))
 
@@ -144,10 +144,10 @@ class Maintenance(Data, Nodes):
         if timeout is not None:
             timeout = check_lock_timeout(timeout, "timeout")
         if hasattr(path_or_file, "write"):
-            from dsm_native.checkpoints.checkpoint import stream_checkpoint
+            from dsm_native._store.checkpoints.checkpoint import stream_checkpoint
 
             return stream_checkpoint(self._handle, path_or_file, timeout)
-        from dsm_native.checkpoints.directory import path_of
-        from dsm_native.checkpoints.explicit import write_explicit
+        from dsm_native._store.checkpoints.directory import path_of
+        from dsm_native._store.checkpoints.explicit import write_explicit
 
         return write_explicit(self._handle, path_of(path_or_file), full, timeout)

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.cluster.members import limit_dead_holders
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._store.health.log import log_setting
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
-from dsm_native.health.log import log_setting
 
 if TYPE_CHECKING:
     from dsm_native._native.primitives.sync import SyncCore
-    from dsm_native.sync.atomics import AtomicArray, Counter
-    from dsm_native.sync.barriers import Barrier
-    from dsm_native.sync.channels import Channel
-    from dsm_native.sync.locks import Condition, Event, Lock, Semaphore
-    from dsm_native.sync.queues import Queue
+    from dsm_native._store.sync.atomics import AtomicArray, Counter
+    from dsm_native._store.sync.barriers import Barrier
+    from dsm_native._store.sync.channels import Channel
+    from dsm_native._store.sync.locks import Condition, Event, Lock, Semaphore
+    from dsm_native._store.sync.queues import Queue
 
 
 class NamedObjects(ClusterState):
@@ -34,7 +34,7 @@ class NamedObjects(ClusterState):
 
     def _agree(self, kind: str, name: str, **settings: tuple[Any, Any]) -> None:
         """Refuse structural settings that differ, each given as (requested, existing)."""
-        from dsm_native.sync.locks import agree
+        from dsm_native._store.sync.locks import agree
 
         try:
             agree(kind, name, **settings)
@@ -65,7 +65,7 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If the name is invalid, or a setting differs from that of the existing lock.
         """
-        from dsm_native.sync.locks import Lock
+        from dsm_native._store.sync.locks import Lock
 
         lock = Lock(self._handle, check_object_name(name), bool(reentrant))
         self._agree("lock", name, reentrant=(reentrant, lock.reentrant))
@@ -113,7 +113,7 @@ class NamedObjects(ClusterState):
         return opened
 
     def _open_semaphore(self, name: str, permits: int, bounded: bool | None) -> Semaphore:
-        from dsm_native.sync.locks import Semaphore
+        from dsm_native._store.sync.locks import Semaphore
 
         opened = Semaphore(self._handle, check_object_name(name), permits, bool(bounded))
         self._agree("semaphore", name, bounded=(bounded, bool(opened._settings[1])))
@@ -141,7 +141,7 @@ class NamedObjects(ClusterState):
             UsageError: If an argument is invalid, or the existing barrier has other `parties`.
         """
         from dsm_native._native.primitives.rendezvous import PARTIES_MAX
-        from dsm_native.sync.barriers import Barrier
+        from dsm_native._store.sync.barriers import Barrier
 
         parties = check_count("parties", parties, 1, PARTIES_MAX)
         if action is not None and not callable(action):
@@ -159,7 +159,7 @@ class NamedObjects(ClusterState):
         Returns:
             The `Event`.
         """
-        from dsm_native.sync.locks import Event
+        from dsm_native._store.sync.locks import Event
 
         return Event(self._handle, check_object_name(name))
 
@@ -176,7 +176,7 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If two locks are given, or the lock belongs to another cluster.
         """
-        from dsm_native.sync.locks import Condition, Lock
+        from dsm_native._store.sync.locks import Condition, Lock
 
         if isinstance(name, Lock):
             if lock is not None:
@@ -212,7 +212,7 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If an argument is invalid, or the existing queue differs in `acknowledge`.
         """
-        from dsm_native.sync.queues import MAXSIZE_MAX
+        from dsm_native._store.sync.queues import MAXSIZE_MAX
 
         capacity = (
             0 if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
@@ -223,8 +223,8 @@ class NamedObjects(ClusterState):
         self, name: str, maxsize: int, acknowledge: bool | None, retunes: bool = False
     ) -> Queue:
         """Unless it `retunes`, as for a pickled handle, `maxsize` applies only to a new queue."""
-        from dsm_native.sync import queue_settings
-        from dsm_native.sync.queues import Queue
+        from dsm_native._store.sync import queue_settings
+        from dsm_native._store.sync.queues import Queue
 
         handle, name = self._handle, check_object_name(name)
         stored = queue_settings.read_settings(handle, name) or (maxsize, False)
@@ -267,7 +267,7 @@ class NamedObjects(ClusterState):
             UsageError: If an argument is invalid, if the channel has no message `after` yet, or if
                 `after` is from before the cluster was restarted from a checkpoint.
         """
-        from dsm_native.sync import channels
+        from dsm_native._store.sync import channels
 
         history, ttl_ms = channels.parse_history(history), channels.parse_ttl(ttl)
         after = None if after is None else check_count("after", after, 0, channels.POSITION_MAX)
@@ -281,7 +281,7 @@ class NamedObjects(ClusterState):
     def _open_channel(
         self, name: str, history: int, position: int, ttl: float | None = None
     ) -> Channel:
-        from dsm_native.sync.channels import open_public_channel, parse_ttl
+        from dsm_native._store.sync.channels import open_public_channel, parse_ttl
 
         opened = open_public_channel(self._handle, name, history, parse_ttl(ttl))
         opened._continue_at(position)
@@ -296,7 +296,7 @@ class NamedObjects(ClusterState):
         Returns:
             The `Counter`.
         """
-        from dsm_native.sync.atomics import Counter
+        from dsm_native._store.sync.atomics import Counter
 
         return Counter(self._handle, check_object_name(name))
 
@@ -316,6 +316,6 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If an argument is invalid or differs from that of the existing array.
         """
-        from dsm_native.sync.atomics import open_atomic
+        from dsm_native._store.sync.atomics import open_atomic
 
         return open_atomic(self._handle, name, dtype, shape)

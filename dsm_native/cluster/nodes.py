@@ -12,15 +12,15 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import suspected, watching
 from dsm_native._native.cluster.nodes import WEIGHT_ONE, node_table
 from dsm_native._native.parsing import Count
+from dsm_native._store.health.subscription import Subscription
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
-from dsm_native.health.subscription import Subscription
 
 if TYPE_CHECKING:
-    from dsm_native.health.detection import Detection
-    from dsm_native.health.failures import Failure, NodeEvent
-    from dsm_native.health.injection import Faults
-    from dsm_native.health.reports import NodeInfo
+    from dsm_native._store.health.detection import Detection
+    from dsm_native._store.health.failures import Failure, NodeEvent
+    from dsm_native._store.health.injection import Faults
+    from dsm_native._store.health.reports import NodeInfo
 
 _NO_PROCESS: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
 
@@ -47,7 +47,7 @@ class Nodes(ClusterState):
     @property
     def nodes(self) -> list[NodeInfo]:
         """A snapshot of the nodes in order of id. See `NodeInfo`."""
-        from dsm_native.health.reports import NodeInfo
+        from dsm_native._store.health.reports import NodeInfo
 
         handle = self._handle
         remove_idle(handle)
@@ -104,14 +104,14 @@ class Nodes(ClusterState):
     @property
     def detection(self) -> Detection:
         """The cluster's settings for detecting hung nodes."""
-        from dsm_native.health.detection import unpacked
+        from dsm_native._store.health.detection import unpacked
 
         return unpacked(watching(self._handle))[0]
 
     @property
     def recovery(self) -> str:
         """The cluster's response to a node's death: "takeover", "rebuild" or "none"."""
-        from dsm_native.health.detection import unpacked
+        from dsm_native._store.health.detection import unpacked
 
         return unpacked(watching(self._handle))[1]
 
@@ -121,7 +121,7 @@ class Nodes(ClusterState):
         Returns:
             One `Failure` for each, oldest first, from the cluster's latest 1,023 events.
         """
-        from dsm_native.health.failures import failures_of, recorded
+        from dsm_native._store.health.failures import failures_of, recorded
 
         return failures_of(recorded(self._handle))
 
@@ -131,7 +131,7 @@ class Nodes(ClusterState):
         Returns:
             Up to 1,023 `NodeEvent` records, oldest first.
         """
-        from dsm_native.health.failures import recorded
+        from dsm_native._store.health.failures import recorded
 
         return list(recorded(self._handle))
 
@@ -169,7 +169,7 @@ class Nodes(ClusterState):
     @property
     def faults(self) -> Faults:
         """Fault injection: kill, pause and corrupt nodes. Its methods need `faults=True`."""
+        from dsm_native._store.health.injection import Faults
         from dsm_native.cluster.recovery import list_pending
-        from dsm_native.health.injection import Faults
 
         return Faults(self._handle, partial(list_pending, self._handle))

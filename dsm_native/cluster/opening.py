@@ -12,7 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, overload
 
-from dsm_native import attached
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.stale_segments import clear_expired
 from dsm_native._base.thread_limits import THREADS_MAX
@@ -28,9 +27,11 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header, rules
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
+from dsm_native._store import attached
+from dsm_native._store.checkpoints.schedule import read_schedule
+from dsm_native._store.checkpoints.visits import attach_reader
+from dsm_native._store.regions.region import Region
 from dsm_native._stored import stably_named
-from dsm_native.checkpoints.schedule import read_schedule
-from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.expiry import end_if_expired
 from dsm_native.cluster.residents import resume_residents
@@ -43,13 +44,12 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, request_nodes, revive
-from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:
-    from dsm_native.checkpoints.request import SavingRequest
+    from dsm_native._store.checkpoints.request import SavingRequest
+    from dsm_native._store.health.detection import Detection
     from dsm_native.etcd.application import Application
     from dsm_native.etcd.url import EtcdURL
-    from dsm_native.health.detection import Detection
 
 RETRY_S = 0.001
 CHECKPOINT_LOCK = "\0checkpoints"  # held by the process that takes the periodic checkpoints
@@ -360,7 +360,7 @@ def _parse_saving(
     check_flag("restore", restore)
     if interval is None and path is None and data_dir is None and not restore:
         return None
-    from dsm_native.checkpoints.request import parse_request
+    from dsm_native._store.checkpoints.request import parse_request
 
     return parse_request(name, interval, path, restore, data_dir)
 

@@ -14,7 +14,7 @@ from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
-from dsm_native.checkpoints.scope import has_held_tasks
+from dsm_native._store.checkpoints.scope import has_held_tasks
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import ClosedError, DSMError
 

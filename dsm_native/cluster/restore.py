@@ -25,11 +25,11 @@ from dsm_native._native.regions.reader import LEVELS
 from dsm_native._native.replication.anti_entropy import DEFAULT_INTERVAL_US, set_interval
 from dsm_native._native.replication.groups import GROUP_SIZE_MAX, open_group, remake_copies
 from dsm_native._native.replication.replica_reader import ReplicaReader
-from dsm_native.cache.restoring import allow_eviction, resume_caches
-from dsm_native.checkpoints.chain import each_opened, numbers_of, opened
-from dsm_native.checkpoints.directory import path_of
-from dsm_native.checkpoints.everything import ImageRestorer
-from dsm_native.checkpoints.frames import (
+from dsm_native._store.cache.restoring import allow_eviction, resume_caches
+from dsm_native._store.checkpoints.chain import each_opened, numbers_of, opened
+from dsm_native._store.checkpoints.directory import path_of
+from dsm_native._store.checkpoints.everything import ImageRestorer
+from dsm_native._store.checkpoints.frames import (
     ARRAY,
     END,
     GENS,
@@ -47,20 +47,20 @@ from dsm_native.checkpoints.frames import (
     ValueParts,
     begin_of,
 )
-from dsm_native.checkpoints.live_objects import LiveObjects
-from dsm_native.checkpoints.losses import read_losses
-from dsm_native.checkpoints.pending import find_pending, identify_base
-from dsm_native.checkpoints.read_ahead import read_ahead
-from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
-from dsm_native.checkpoints.set_aside import record_source
-from dsm_native.checkpoints.sizing import explaining_misfit
+from dsm_native._store.checkpoints.live_objects import LiveObjects
+from dsm_native._store.checkpoints.losses import read_losses
+from dsm_native._store.checkpoints.pending import find_pending, identify_base
+from dsm_native._store.checkpoints.read_ahead import read_ahead
+from dsm_native._store.checkpoints.restore_arrays import ArrayLoader, replicas_of
+from dsm_native._store.checkpoints.set_aside import record_source
+from dsm_native._store.checkpoints.sizing import explaining_misfit
+from dsm_native._store.health.detection import Detection
+from dsm_native._store.regions.kinds import choose_nodes
+from dsm_native._store.sync.channel_numbers import continue_numbering
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
-from dsm_native.health.detection import Detection
 from dsm_native.nodes.lifetimes import resume_if_held
-from dsm_native.regions.kinds import choose_nodes
-from dsm_native.sync.channel_numbers import continue_numbering
 
 _CLOCKS = ("taken_at", "monotonic")
 STREAMED_BYTES_MIN = 1 << 20  # a smaller value is assembled in private memory first

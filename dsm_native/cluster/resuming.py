@@ -18,25 +18,25 @@ from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.budget import UNLIMITED, Budget, lend_margin
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.chain import describe_time, opened
-from dsm_native.checkpoints.directory import Manifest, commit, locked, valid_manifests
-from dsm_native.checkpoints.latest import Latest, write_latest
-from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
-from dsm_native.checkpoints.ownership import (
+from dsm_native._store.checkpoints.chain import describe_time, opened
+from dsm_native._store.checkpoints.directory import Manifest, commit, locked, valid_manifests
+from dsm_native._store.checkpoints.latest import Latest, write_latest
+from dsm_native._store.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
+from dsm_native._store.checkpoints.ownership import (
     find_recipient,
     is_claimed_by_other,
     pass_to_user,
 )
-from dsm_native.checkpoints.pending import find_pending, identify_base
-from dsm_native.checkpoints.request import SavingRequest
-from dsm_native.checkpoints.schedule import record_checkpoint
-from dsm_native.checkpoints.set_aside import record_source
+from dsm_native._store.checkpoints.pending import find_pending, identify_base
+from dsm_native._store.checkpoints.request import SavingRequest
+from dsm_native._store.checkpoints.schedule import record_checkpoint
+from dsm_native._store.checkpoints.set_aside import record_source
+from dsm_native._store.health.log import INFO, get_logger
+from dsm_native._store.sync.channel_numbers import resume_log, start_log
 from dsm_native.cluster.cluster import fill_hidden
 from dsm_native.cluster.restore import Loader
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, CorruptError, StoreFullError, UsageError
-from dsm_native.health.log import INFO, get_logger
-from dsm_native.sync.channel_numbers import resume_log, start_log
 
 
 def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle:

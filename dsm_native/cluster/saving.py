@@ -13,7 +13,6 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
-from dsm_native import attached
 from dsm_native._base import ending
 from dsm_native._base.log import log_error, warn
 from dsm_native._base.per_process import PerProcess
@@ -23,10 +22,11 @@ from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import fail_exit, set_linger
 from dsm_native._native.lifetime import header, limits, rules
-from dsm_native.checkpoints import schedule
-from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
-from dsm_native.checkpoints.scope import has_data_dir
-from dsm_native.checkpoints.visits import (
+from dsm_native._store import attached
+from dsm_native._store.checkpoints import schedule
+from dsm_native._store.checkpoints.final import SaveLock, retry_if_interrupted
+from dsm_native._store.checkpoints.scope import has_data_dir
+from dsm_native._store.checkpoints.visits import (
     attach_reader,
     count_finished_visits,
     finish_writing,
@@ -40,8 +40,8 @@ from dsm_native.exceptions import ClosedError, CorruptError, DSMError
 from dsm_native.nodes.lifetimes import ensure_guard
 
 if TYPE_CHECKING:
-    from dsm_native.cache.contents import Entries
-    from dsm_native.checkpoints.timer import CheckpointTimer
+    from dsm_native._store.cache.contents import Entries
+    from dsm_native._store.checkpoints.timer import CheckpointTimer
 
 # The descriptors that keep other containers out. A PerHandle would close before the last save.
 _directory_locks: PerProcess[dict[Handle, int | None]] = PerProcess(dict)
@@ -96,7 +96,7 @@ class Saving(Residents):
 
     def _start_timer(self, interval: float, path: str, claim: Callable[[], bool]) -> None:
         """Take periodic checkpoints. `claim` elects one process for the schedule's directory."""
-        from dsm_native.checkpoints import timer
+        from dsm_native._store.checkpoints import timer
 
         save = partial(self._save_scheduled, path)
         self._timer = timer.CheckpointTimer(cast("Any", self), interval, path, save, claim)
@@ -130,7 +130,7 @@ class Saving(Residents):
         stored = schedule.read_schedule(handle)
         with contextlib.suppress(DSMError):  # the cluster has stopped meanwhile
             if stored and handle not in _directory_locks.get() and has_data_dir(handle):
-                from dsm_native.checkpoints.occupancy import try_occupy
+                from dsm_native._store.checkpoints.occupancy import try_occupy
 
                 _directory_locks.get()[handle] = try_occupy(handle, stored[1])
         processes = upstream.find_imported("multiprocessing")
@@ -170,7 +170,7 @@ class Saving(Residents):
         """Save, unless another client will do so. See immediate_exit.py."""
         if not self._saver_pids or (stored := schedule.read_schedule(handle)) is None:
             return
-        from dsm_native.checkpoints.directory import is_caller_writing
+        from dsm_native._store.checkpoints.directory import is_caller_writing
         from dsm_native.cluster.immediate_exit import save_unless_blocked, will_client_save
 
         promise_save(handle, False)  # first, so that two exits cannot rely on each other
@@ -206,7 +206,7 @@ class Saving(Residents):
         caches: list[Any] = [cache for cache in [*self._caches.values()] if cache._writes_back]
         if not caches:
             return
-        from dsm_native.cache import draining
+        from dsm_native._store.cache import draining
 
         unfinished = {cache.name for cache in caches}
 
@@ -286,7 +286,7 @@ class Saving(Residents):
         with contextlib.suppress(DSMError, ImportError):  # a corrupt cluster must still close
             if not has_write_back_cache(handle):
                 return
-            from dsm_native.cache import draining
+            from dsm_native._store.cache import draining
 
             may_end = stops or not header.has_owner(handle.descriptor)
             is_last = stops or not schedule.has_other_clients(handle)
@@ -304,7 +304,7 @@ class Saving(Residents):
 
     def _check_caches(self, dirty: list[Entries], due: set[str], stays: bool) -> bool:
         """Record an error for each cache that is `due` or was refused. Return whether any is."""
-        from dsm_native.cache.draining import REFUSALS, describe_unsaved
+        from dsm_native._store.cache.draining import REFUSALS, describe_unsaved
 
         handle = self._handle
         failed = [one for one in dirty if one.name in due or REFUSALS.peek(handle, one.name)]

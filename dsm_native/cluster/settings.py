@@ -29,10 +29,10 @@ from dsm_native._native.cluster.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.cluster.members import set_linger, sizes, watching
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native._native.lifetime import rules
-from dsm_native.attached import MP_STORE_FILE
+from dsm_native._store.attached import MP_STORE_FILE
+from dsm_native._store.health.log import log_setting
 from dsm_native.cluster import expiry
 from dsm_native.exceptions import ClusterExistsError, UsageError
-from dsm_native.health.log import log_setting
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, ensure_guard
 
 PAGE_BYTES = 4096
@@ -70,17 +70,17 @@ def _check_segment_bytes(size: Any) -> int:
 
 
 def _check_detection(value: Any) -> tuple[int, ...]:
-    from dsm_native.health.presets import DETECTIONS
+    from dsm_native._store.health.presets import DETECTIONS
 
     if type(value) is str and value in DETECTIONS:
         return DETECTIONS[value]
-    from dsm_native.health.detection import check_detection, to_numbers
+    from dsm_native._store.health.detection import check_detection, to_numbers
 
     return to_numbers(check_detection(value))
 
 
 def _check_recovery(value: Any) -> str:
-    from dsm_native.health.presets import check_recovery
+    from dsm_native._store.health.presets import check_recovery
 
     return check_recovery(value)
 
@@ -168,7 +168,7 @@ class ClusterSettings:
             ClusterExistsError: If the name is in use.
             UsageError: If `replication_factor` exceeds `nodes`.
         """
-        from dsm_native.health.presets import pack_settings
+        from dsm_native._store.health.presets import pack_settings
 
         values = ClusterSettings(**_DEFAULTS)._values | self._values
         nodes = 1 if name.endswith(MP_STORE_FILE) else self.nodes
@@ -214,7 +214,7 @@ class ClusterSettings:
         """Raise UsageError if a running cluster has other values of settings that are fixed."""
         stored: dict[str, Any] = {**sizes(handle), "virtual_nodes": get_virtual_nodes(handle)}
         if not self._values.keys() <= stored.keys():
-            from dsm_native.health.presets import unpack_settings
+            from dsm_native._store.health.presets import unpack_settings
 
             numbers = watching(handle)
             stored["detection"], stored["recovery"], stored["faults"] = unpack_settings(numbers)
@@ -239,7 +239,7 @@ def _to_argument(name: str, stored: Any) -> Any:
     if name == "linger":
         return None if stored > LINGER_MAX_S * 1000 else stored / 1000
     if name == "detection":
-        from dsm_native.health.detection import from_numbers
+        from dsm_native._store.health.detection import from_numbers
 
         return from_numbers(stored)
     return stored * 1024 if name == "scrub_bytes_per_s" else stored

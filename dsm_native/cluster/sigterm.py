@@ -29,10 +29,10 @@ from dsm_native._base.threads import Thread, guarded, unpatched
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster import members
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.schedule import save_if_finished
-from dsm_native.checkpoints.scope import has_data_dir
-from dsm_native.checkpoints.timer import FINAL_TIMEOUT_S
-from dsm_native.checkpoints.visits import (
+from dsm_native._store.checkpoints.schedule import save_if_finished
+from dsm_native._store.checkpoints.scope import has_data_dir
+from dsm_native._store.checkpoints.timer import FINAL_TIMEOUT_S
+from dsm_native._store.checkpoints.visits import (
     count_finished_visits,
     finish_writing,
     has_writing_threads,

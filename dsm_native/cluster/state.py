@@ -8,11 +8,11 @@ from dsm_native._native.weak_set import WeakSet
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle
-    from dsm_native.cache.cache import Cache
+    from dsm_native._store.cache.cache import Cache
+    from dsm_native._store.health.subscription import Subscription
+    from dsm_native._store.regions.region import Region
     from dsm_native.cluster.refusals import Refusals
-    from dsm_native.health.subscription import Subscription
     from dsm_native.nodes.supervisor import Supervisor
-    from dsm_native.regions.region import Region
     from dsm_native.tasks.nesting import Subtasks
     from dsm_native.tasks.scheduler import Scheduler
     from dsm_native.tasks.submitter import Submitter

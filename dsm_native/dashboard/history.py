@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.members import available_bytes
 from dsm_native._native.tasks.mailbox import Mailbox, progress
-from dsm_native.cache.base import MAINTENANCE
-from dsm_native.cache.contents import cache_names
-from dsm_native.health.stats import used_bytes
+from dsm_native._store.cache.base import MAINTENANCE
+from dsm_native._store.cache.contents import cache_names
+from dsm_native._store.health.stats import used_bytes
 from dsm_native.tasks.scheduler import workload_of
 from dsm_native.tasks.workload import Progress, read_workloads
 
 if TYPE_CHECKING:
-    from dsm_native.attached import ClusterLike
-    from dsm_native.health.failures import Failure
+    from dsm_native._store.attached import ClusterLike
+    from dsm_native._store.health.failures import Failure
 
 SPAN_S = 30.0
 BARS_MAX = 4000

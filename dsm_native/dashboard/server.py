@@ -30,23 +30,23 @@ from urllib.parse import parse_qs, urlsplit
 
 # `Cluster.stats` needs these. A fork must not find one of the server's threads importing them.
 import dsm_native._native.cluster.check
-import dsm_native.health.links
-import dsm_native.health.reports
-import dsm_native.regions.replicated  # noqa: F401
+import dsm_native._store.health.links
+import dsm_native._store.health.reports
+import dsm_native._store.regions.replicated  # noqa: F401
 from dsm_native._base.threads import join_unless_in_hub
 from dsm_native._base.validation import check_count
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._store.health.metrics import CONTENT_TYPE
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.page import Page, frame
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
-from dsm_native.health.metrics import CONTENT_TYPE
 from dsm_native.prometheus import generate_latest
 
 if TYPE_CHECKING:
-    from dsm_native.attached import ClusterLike
+    from dsm_native._store.attached import ClusterLike
 
 ADDRESS = "127.0.0.1"
 HOSTS = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d*)?", re.I)  # ssh forwards ::1 too

@@ -17,7 +17,7 @@ from dsm_native._base.printable import escape_markup
 from dsm_native.dashboard.history import SPAN_S, Bar, Lane
 
 if TYPE_CHECKING:
-    from dsm_native.health.failures import Failure
+    from dsm_native._store.health.failures import Failure
 
 WIDTH, LEFT, HEIGHT, GAP, AXIS = 1000, 62, 22, 8, 18
 SCALE = (WIDTH - LEFT) / SPAN_S

@@ -16,7 +16,6 @@ from functools import partial
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
-from dsm_native import attached
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.validation import (
     OWN_REGIONS,
@@ -28,6 +27,9 @@ from dsm_native._base.validation import (
 )
 from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration, Size, as_choice
+from dsm_native._store import attached
+from dsm_native._store.regions.region import Region
+from dsm_native._store.regions.transaction import RETRIES
 from dsm_native._stored import stably_named
 from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.alternatives import explain_missing
@@ -45,11 +47,9 @@ from dsm_native.etcd.receipts import Receipts
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.etcd.wait_starts import WaitStarts
 from dsm_native.exceptions import ClosedError, UnreachableError, UsageError
-from dsm_native.regions.region import Region
-from dsm_native.regions.transaction import RETRIES
 
 if TYPE_CHECKING:
-    from dsm_native.regions.call_threads import CallThreads
+    from dsm_native._store.regions.call_threads import CallThreads
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
 
@@ -564,7 +564,7 @@ class EtcdSession:
 
 
 def _create_threads(url: str, timeout_s: float) -> CallThreads:
-    from dsm_native.regions.call_threads import CallThreads  # it imports asyncio
+    from dsm_native._store.regions.call_threads import CallThreads  # it imports asyncio
 
     return CallThreads(redact(url), timeout_s, UnreachableError)
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.parsing import Count
 from dsm_native._native.regions.mapping_arguments import plain_amount
+from dsm_native._store.regions.counters import add_to_counter, fits_counter
 from dsm_native.etcd.contention import Turnstile, pace_attempts
 from dsm_native.etcd.keyspace import (
     delete_request,
@@ -18,7 +19,6 @@ from dsm_native.etcd.keyspace import (
     version_condition,
 )
 from dsm_native.exceptions import UsageError
-from dsm_native.regions.counters import add_to_counter, fits_counter
 
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application

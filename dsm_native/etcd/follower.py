@@ -26,11 +26,12 @@ from hashlib import blake2b
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
-import dsm_native.sync.locks  # noqa: F401 - a fork must not find the thread importing it
+import dsm_native._store.sync.locks  # noqa: F401 - a fork must not find the thread importing it
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.regions.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
+from dsm_native._store.regions.sessions import process_clocks
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
@@ -52,7 +53,6 @@ from dsm_native.exceptions import (
     UnreachableError,
     UsageError,
 )
-from dsm_native.regions.sessions import process_clocks
 
 if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway

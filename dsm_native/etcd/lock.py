@@ -20,6 +20,7 @@ from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, parse_seconds
 from dsm_native._native.tasks.completion import Taken
+from dsm_native._store.regions.key_lock import limit_of
 from dsm_native.etcd.fences import Hold
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, LostError, seconds_left
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
@@ -32,7 +33,6 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.key_lock import limit_of
 
 if TYPE_CHECKING:
     from dsm_native.etcd.region import EtcdRegion

@@ -13,6 +13,14 @@ from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native import open_items
 from dsm_native._native.parsing import Count, Duration, optional_timeout
+from dsm_native._store.health.log import log_setting
+from dsm_native._store.sync.queues import (
+    MAXSIZE_MAX,
+    Delivery,
+    Queue,
+    check_acknowledged,
+    is_interrupted,
+)
 from dsm_native.etcd.items import check_item, decode_item, encode_item
 from dsm_native.etcd.keyspace import object_prefix
 from dsm_native.etcd.queue_store import Claim, QueueState, QueueStore
@@ -24,14 +32,6 @@ from dsm_native.exceptions import (
     QueueEmptyError,
     QueueFullError,
     UsageError,
-)
-from dsm_native.health.log import log_setting
-from dsm_native.sync.queues import (
-    MAXSIZE_MAX,
-    Delivery,
-    Queue,
-    check_acknowledged,
-    is_interrupted,
 )
 
 if TYPE_CHECKING:

@@ -30,6 +30,7 @@ from functools import partial
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._store.sync.locks import agree
 from dsm_native.etcd.contention import Turnstile, pace_attempts
 from dsm_native.etcd.expiry import Pair, list_pairs
 from dsm_native.etcd.gateway import GoneError
@@ -44,7 +45,6 @@ from dsm_native.etcd.keyspace import (
     version_condition,
 )
 from dsm_native.exceptions import NotOwnerError, UsageError
-from dsm_native.sync.locks import agree
 
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application

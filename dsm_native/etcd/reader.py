@@ -10,6 +10,7 @@ from dsm_native._native.parsing import Duration
 from dsm_native._native.regions.pending_writes import complete_pending
 from dsm_native._native.regions.prefixes import Prefix
 from dsm_native._native.regions.reader import RegionReader
+from dsm_native._store.regions.region import Key, Region, Value
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
@@ -26,11 +27,10 @@ from dsm_native.etcd.keyspace import (
     to_base64,
 )
 from dsm_native.exceptions import KeyNotFoundError, KeyTypeError, UsageError
-from dsm_native.regions.region import Key, Region, Value
 
 if TYPE_CHECKING:
+    from dsm_native._store.regions.call_threads import CallThreads
     from dsm_native.etcd.application import Application
-    from dsm_native.regions.call_threads import CallThreads
 
 T = TypeVar("T")
 KEYS_PER_PAGE, VALUES_PER_PAGE = 1000, 64  # a value may have 1 MiB

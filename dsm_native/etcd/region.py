@@ -19,6 +19,9 @@ from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.regions.mapping_arguments import plain_amount
 from dsm_native._native.regions.pending_writes import complete_pending, watch_reads
 from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._store.regions.counters import add_to_counter, fits_counter
+from dsm_native._store.regions.region import Key, Value
+from dsm_native._store.regions.transaction import RETRIES, Result, pause, transact
 from dsm_native.etcd.expiry import grant_lease, remove_overdue
 from dsm_native.etcd.gateway import (
     REQUEST_S,
@@ -56,9 +59,6 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.regions.counters import add_to_counter, fits_counter
-from dsm_native.regions.region import Key, Value
-from dsm_native.regions.transaction import RETRIES, Result, pause, transact
 
 _MISSING = object()
 

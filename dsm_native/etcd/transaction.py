@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout, redact
 from dsm_native._native.parsing import Duration
+from dsm_native._store.regions.transaction import TransactionBlock, TransactionSteps
 from dsm_native.etcd.expiry import read_unexpired
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
@@ -30,7 +31,6 @@ from dsm_native.exceptions import (
     TransactionAbortedError,
     UsageError,
 )
-from dsm_native.regions.transaction import TransactionBlock, TransactionSteps
 
 if TYPE_CHECKING:
     from dsm_native.etcd.region import EtcdRegion

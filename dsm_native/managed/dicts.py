@@ -21,6 +21,8 @@ from functools import partial
 from typing import Any, Self
 
 from dsm_native._native.waiting import version_of
+from dsm_native._store.regions.region import DirectRegion
+from dsm_native._store.regions.transaction import Transaction, await_commit
 from dsm_native._stored import stably_named
 from dsm_native.exceptions import (
     CorruptError,
@@ -29,8 +31,6 @@ from dsm_native.exceptions import (
 )
 from dsm_native.managed.addresses import address_of
 from dsm_native.managed.proxy import MISSING, Proxy, new_number
-from dsm_native.regions.region import DirectRegion
-from dsm_native.regions.transaction import Transaction, await_commit
 
 CHUNK_MAX = 64
 BATCH = 16  # keys per transaction in `update` and `clear`

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence
 from contextlib import contextmanager
 from typing import Any
 
+from dsm_native._store.regions.region import DirectRegion
 from dsm_native._stored import stably_named
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -23,7 +24,6 @@ from dsm_native.exceptions import (
 from dsm_native.managed import tree
 from dsm_native.managed.proxy import MISSING, NUMBER_MIN, Proxy, new_number
 from dsm_native.managed.tree import Snapshot, StaleSnapshotError, Tree
-from dsm_native.regions.region import DirectRegion
 
 SMALL = 64  # characters or bytes
 _SCALARS = frozenset({float, bool, type(None)})

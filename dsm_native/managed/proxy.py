@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._store.attached import keep, reattach
+from dsm_native._store.regions.region import DirectRegion
+from dsm_native._store.regions.transaction import Transaction, transact
 from dsm_native._stored import stably_named
-from dsm_native.attached import keep, reattach
-from dsm_native.regions.region import DirectRegion
-from dsm_native.regions.transaction import Transaction, transact
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle

@@ -12,7 +12,6 @@ import os
 import threading
 from collections.abc import Mapping
 
-from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._base.restart import Restarts, find_ready_pids
@@ -33,8 +32,9 @@ from dsm_native._native.cluster.members import (
 from dsm_native._native.cluster.nodes import node_table, worker_table
 from dsm_native._native.hooks import resolve
 from dsm_native._native.lifetime.header import LINGER_MAX_S as LINGER_MAX_S
-from dsm_native.checkpoints.schedule import has_schedule
-from dsm_native.checkpoints.scope import DETACHED_TASKS, has_held_tasks
+from dsm_native._store import attached
+from dsm_native._store.checkpoints.schedule import has_schedule
+from dsm_native._store.checkpoints.scope import DETACHED_TASKS, has_held_tasks
 from dsm_native.exceptions import DSMError, NodeLostError
 from dsm_native.nodes.launch import (
     command,

@@ -13,8 +13,8 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_kill, signal_node, watching
 from dsm_native._native.cluster.nodes import node_table
+from dsm_native._store.health.detection import unpacked
 from dsm_native.exceptions import NodeLostError
-from dsm_native.health.detection import unpacked
 from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.nodes.status import NodeStatus
 from dsm_native.nodes.strays import kill_strays

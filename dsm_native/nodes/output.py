@@ -24,10 +24,10 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 from typing import Any
 
-from dsm_native import attached
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.forks import call_in_child
+from dsm_native._store import attached
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes import relay
 from dsm_native.nodes.capture import Capture, is_captured

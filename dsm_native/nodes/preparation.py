@@ -16,9 +16,9 @@ import sys
 import warnings
 from typing import Any, NamedTuple
 
-from dsm_native import attached
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
+from dsm_native._store import attached
 from dsm_native.nodes import output
 from dsm_native.nodes.launch import (
     PACKAGE_PARENT,

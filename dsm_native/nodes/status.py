@@ -18,7 +18,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.waiting import pidfd_open, process_alive
-from dsm_native.health.failures import recorded
+from dsm_native._store.health.failures import recorded
 from dsm_native.nodes.stacks import WorkerStack
 from dsm_native.nodes.task_errors import Ended
 

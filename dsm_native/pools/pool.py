@@ -10,8 +10,8 @@ from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._store.attached import reattach
 from dsm_native._stored import stably_named
-from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.pools.mapping import PoolCalls

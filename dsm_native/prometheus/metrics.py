@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
-from dsm_native import attached
 from dsm_native._base.validation import check_name
 from dsm_native._native.parsing import as_choice
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.regions.series import SeriesCore
+from dsm_native._store import attached
 from dsm_native.exceptions import KeyTooLongError, StoreFullError, UsageError
 from dsm_native.prometheus import registry as registries
 from dsm_native.prometheus import store
@@ -28,7 +28,7 @@ from dsm_native.prometheus.store import Definition, Labels
 from dsm_native.prometheus.trackers import ExceptionCounter, InprogressTracker, Timer
 
 if TYPE_CHECKING:
-    from dsm_native.attached import ClusterLike
+    from dsm_native._store.attached import ClusterLike
 
 BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
 _MODES = [live + mode for live in ("", "live") for mode in ("mostrecent", "all", *store.FOLDS)]

@@ -7,18 +7,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
-from dsm_native import attached
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_name
 from dsm_native._native.stalls import StalledError, call_plainly
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._store import attached
+from dsm_native._store.health.metrics import exposition
 from dsm_native.exceptions import KeyTooLongError, LockTimeoutError, StoreFullError, UsageError
-from dsm_native.health.metrics import exposition
 from dsm_native.prometheus import store
 from dsm_native.prometheus.samples import Metric, format_page, warn
 
 if TYPE_CHECKING:
-    from dsm_native.attached import ClusterLike
+    from dsm_native._store.attached import ClusterLike
 
 defined_here: WeakSet[Any] = WeakSet()  # the metrics that this process has defined
 # (cluster, name, label values) -> (gauge, function), for Gauge.set_function

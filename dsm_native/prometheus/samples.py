@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from dsm_native._base.printable import escape_metric
-from dsm_native.health.log import WARNING, get_logger
+from dsm_native._store.health.log import WARNING, get_logger
 
 _NAME_SUFFIXES = {"counter": "_total", "info": "_info"}
 _TEXT_TYPES = {

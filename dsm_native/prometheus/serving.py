@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.parsing import AnyPath, parse_path
-from dsm_native.health.metrics import CONTENT_TYPE
+from dsm_native._store.health.metrics import CONTENT_TYPE
+from dsm_native._store.regions.steps import run_step
 from dsm_native.prometheus.registry import REGISTRY, Collector, generate_latest
-from dsm_native.regions.steps import run_step
 
 if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer

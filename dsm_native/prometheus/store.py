@@ -24,6 +24,7 @@ from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.waiting import process_alive
+from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,
@@ -34,7 +35,6 @@ from dsm_native.exceptions import (
 )
 from dsm_native.prometheus import samples
 from dsm_native.prometheus.samples import Metric, format_number, warn
-from dsm_native.regions.hidden import cached_region, versioned
 
 REGION = OWN_REGIONS + "counted"
 SHARED_MODE = "mostrecent"  # the gauge mode that needs no row per process

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Self, TypeVar, cast
 
 from dsm_native._native.stalls import StalledError, call_step
-from dsm_native.regions.steps import defer_step
+from dsm_native._store.regions.steps import defer_step
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

@@ -32,6 +32,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import (
     ClosedError,
@@ -43,7 +44,6 @@ from dsm_native.exceptions import (
     WorkerLostError,
 )
 from dsm_native.nodes.status import ExitWatch, identify_process
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, messages, registry
 from dsm_native.residents.actor_records import CALL, LOST, PID_BITS, PROGRESS, REPLY
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture

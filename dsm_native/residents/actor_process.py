@@ -21,7 +21,6 @@ from collections.abc import Callable
 from types import CoroutineType
 from typing import Any
 
-from dsm_native import attached
 from dsm_native._base import ending, unit
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
@@ -33,6 +32,9 @@ from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks import sigterm
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_self
+from dsm_native._store import attached
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync.queues import Queue
 from dsm_native.exceptions import (
     ClosedError,
     CorruptError,
@@ -43,7 +45,6 @@ from dsm_native.exceptions import (
 from dsm_native.nodes import output
 from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root, may_start
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import (
     actor_calls,
     actor_code,
@@ -59,7 +60,6 @@ from dsm_native.residents.futures import CANCELLED, FAILURE, RESULT, encode_fail
 from dsm_native.residents.shared_parts import SharedParts
 from dsm_native.residents.storage import discard, use_headroom
 from dsm_native.shipping import definitions
-from dsm_native.sync.queues import Queue
 from dsm_native.tasks.outcomes import failure
 
 WATCH_INTERVAL_S = 0.1

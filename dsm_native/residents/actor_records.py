@@ -29,13 +29,13 @@ from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync.queues import Queue
 from dsm_native.exceptions import WorkerLostError
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import exits, registry
 from dsm_native.residents.registry import KEEPER, LAUNCHES, NO_PROCESS, Resident
 from dsm_native.residents.shared_parts import SharedParts
 from dsm_native.residents.storage import discard
-from dsm_native.sync.queues import Queue
 from dsm_native.tasks.outcomes import failure
 
 NAMED, UNNAMED = "actor:", "unnamed:"  # the starts of keys

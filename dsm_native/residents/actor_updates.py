@@ -20,9 +20,9 @@ from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import CodeMismatchError, DSMError, UsageError
 from dsm_native.nodes.status import Process, identify_process
-from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents import actor_code, exits, registry
 from dsm_native.residents.actor_records import IDENTITY, NAMED, PROGRESS, redefine
 from dsm_native.residents.registry import LAUNCHES, Resident

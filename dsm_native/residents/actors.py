@@ -7,18 +7,18 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from dsm_native import attached
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.validation import check_flag, check_object_name
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._store import attached
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native._stored import stably_named
 from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import ClosedError, CodeMismatchError, KeyNotFoundError, UsageError
 from dsm_native.nodes.preparation import current_environment
 from dsm_native.nodes.relay import start_relay
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, actor_updates, registry
 from dsm_native.residents.actor_calls import ActorFuture, link_to
 from dsm_native.residents.actor_code import Definitions, describe_definitions, digest_call

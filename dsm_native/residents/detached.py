@@ -18,7 +18,6 @@ from concurrent import futures
 from posix import urandom
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
-from dsm_native import attached
 from dsm_native._base.background import run_step
 from dsm_native._base.jobs import describe_other_job
 from dsm_native._base.memory_limit import MemoryLimit
@@ -31,6 +30,8 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
 from dsm_native._native.parsing import Count, Duration, as_integer, deadline_of
 from dsm_native._native.values.pickles import call_copying
+from dsm_native._store import attached
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native._values.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.launch import make_absolute
@@ -39,7 +40,6 @@ from dsm_native.nodes.preparation import NodeEnvironment, current_environment, w
 from dsm_native.nodes.relay import start_relay
 from dsm_native.nodes.stopping import may_start
 from dsm_native.nodes.surroundings import Place, read_place
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import messages, registry
 from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, WAIT_S, ResidentFuture

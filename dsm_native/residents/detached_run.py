@@ -6,14 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dsm_native import attached
 from dsm_native._base.memory_limit import Limited
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import call_copying
+from dsm_native._store import attached
+from dsm_native._store.regions.sessions import attach_clocks
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.nodes.output import log_in_client
-from dsm_native.regions.sessions import attach_clocks
 from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
 from dsm_native.residents.ledger import Call, Ledger, open_ledger
 from dsm_native.residents.terminations import start_recording

@@ -13,8 +13,8 @@ from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import wait_version
+from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import DSMError
-from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.storage import swap, use_headroom
 
 SIGNALS = OWN_REGIONS + "detached signals"

@@ -34,6 +34,7 @@ from dsm_native._base.unit import SIGNAL_SPREAD_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.values import stored_names
 from dsm_native._native.waiting import version_of
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import (
     DSMError,
     KeyNotFoundError,
@@ -44,7 +45,6 @@ from dsm_native.exceptions import (
 from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root
 from dsm_native.nodes.surroundings import Place, encode_place, enter_place, read_place
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import registry
 from dsm_native.residents.detached_run import OnNode, Runner, finish_and_log, load_call
 from dsm_native.residents.finished import FinishedTasks, tag_of

@@ -13,15 +13,15 @@ from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.waiting import process_alive, process_state
-from dsm_native.checkpoints.scope import HELD_PROGRAMS, has_held_tasks
+from dsm_native._store.checkpoints.scope import HELD_PROGRAMS, has_held_tasks
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync.queues import Queue
 from dsm_native.exceptions import DSMError, StoreFullError, WorkerLostError
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import registry
 from dsm_native.residents.futures import FAILURE, encode_failure
 from dsm_native.residents.ledger import NO_SPACE, Ledger, program_of
 from dsm_native.residents.registry import KEEPER, Resident
 from dsm_native.residents.storage import use_headroom
-from dsm_native.sync.queues import Queue
 
 PROGRAM_DIGITS = 12  # the id of an actor, which also has a launch, is longer
 

@@ -46,9 +46,9 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header
 from dsm_native._native.values import stored_names
 from dsm_native._native.waiting import process_alive, process_self, version_of
+from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import CorruptError, DSMError, KeyNotFoundError, StoreFullError
 from dsm_native.nodes.status import Process
-from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.finished import SIGNALS, announce_outcome
 from dsm_native.residents.futures import CANCELLED, FAILURE, encode_failure
 from dsm_native.residents.messages import Body

@@ -12,10 +12,10 @@ from typing import Any
 
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._store.regions.sessions import attach_clocks
+from dsm_native._store.sync.queues import Queue
 from dsm_native._values.arrays.shared_views import Reducer
-from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import pickled
-from dsm_native.sync.queues import Queue
 from dsm_native.tasks.payloads import LARGE_BYTES
 
 Body = tuple[Any, Any]  # a pickle and its out-of-band buffers

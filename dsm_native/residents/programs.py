@@ -23,10 +23,10 @@ from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import proc
 from dsm_native._native.values import stored_names
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.nodes.launch import PACKAGE_PARENT, make_absolute
 from dsm_native.nodes.preparation import NodeEnvironment, describe_environment, describe_submitter
 from dsm_native.nodes.surroundings import Variables
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents.registry import LAUNCHES, describe_launch
 from dsm_native.residents.storage import discard
 from dsm_native.shipping.script import Script, served

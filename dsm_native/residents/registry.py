@@ -26,13 +26,13 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import decide_restart
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import DSMError, StoreFullError
 from dsm_native.nodes.launch import command, make_absolute, python_path, start_process
 from dsm_native.nodes.lifetimes import ensure_guard
 from dsm_native.nodes.status import ExitWatch, Process, identify_process
 from dsm_native.nodes.stopping import may_start
 from dsm_native.nodes.strays import kill_strays
-from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.storage import swap, use_headroom
 from dsm_native.shipping import import_guard
 

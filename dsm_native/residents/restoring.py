@@ -10,9 +10,9 @@ import contextlib
 from types import ModuleType
 
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.schedule import STOPPED_PIDS
+from dsm_native._store.checkpoints.schedule import STOPPED_PIDS
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import KeyNotFoundError
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents.ledger import QUEUED, Ledger, Pending, find_ledger, program_of
 from dsm_native.residents.programs import COMMAND, PROGRAMS
 from dsm_native.residents.registry import LAUNCHES, NO_PROCESS

@@ -18,13 +18,13 @@ from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 from dsm_native._native.waiting import process_alive
-from dsm_native.checkpoints.schedule import has_other_clients, is_restored
-from dsm_native.checkpoints.scope import HELD_PROGRAMS, has_held_tasks
+from dsm_native._store.checkpoints.schedule import has_other_clients, is_restored
+from dsm_native._store.checkpoints.scope import HELD_PROGRAMS, has_held_tasks
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes.launch import lacks_interpreter
 from dsm_native.nodes.lifetimes import request_nodes
 from dsm_native.nodes.stopping import may_start
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import programs, registry
 from dsm_native.residents.keeper_records import revive_keepers
 from dsm_native.residents.ledger import find_ledger, open_ledger, program_of

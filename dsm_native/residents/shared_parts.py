@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.payload import checksum, store
+from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import DSMError, KeyNotFoundError, StoreFullError
-from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.messages import Body
 from dsm_native.residents.storage import discard, swap
 from dsm_native.tasks.payloads import LARGE_BYTES, private_copy

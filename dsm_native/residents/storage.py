@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import KeyNotFoundError, StoreFullError, VersionConflictError
-from dsm_native.regions.hidden import cached_region
 
 Result = TypeVar("Result")
 

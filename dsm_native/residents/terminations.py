@@ -13,13 +13,13 @@ from __future__ import annotations
 import contextlib
 import signal
 
-from dsm_native import attached
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.atomics import DTYPES, AtomicCore
 from dsm_native._native.tasks import sigterm
 from dsm_native._native.waiting import process_self
+from dsm_native._store import attached
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes.status import Process
 from dsm_native.residents.finished import SIGNALS

@@ -16,8 +16,8 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.sync import named_objects
 from dsm_native._native.waiting import process_alive
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import DSMError, KeyNotFoundError, StoreFullError
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, registry
 from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, QUEUE
 from dsm_native.residents.keeper_records import forget_idle_keepers, revive_keepers

@@ -11,9 +11,9 @@ import os
 
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.schedule import has_other_clients
+from dsm_native._store.checkpoints.schedule import has_other_clients
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import DSMError
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents.programs import PROGRAMS, hash_arguments
 from dsm_native.residents.storage import discard
 from dsm_native.shipping.script import served

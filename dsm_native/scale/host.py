@@ -24,7 +24,7 @@ from dsm_native._base.validation import NODES_MAX
 from dsm_native._base.worker_defaults import collect_records, enter_host
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
-from dsm_native.checkpoints.visits import attach_reader
+from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import DSMError, UsageError

@@ -25,7 +25,6 @@ from functools import partial
 from posix import urandom
 from typing import Any, NoReturn
 
-from dsm_native import attached
 from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.retention import get_retained, retain
@@ -33,6 +32,7 @@ from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
 from dsm_native._native.huge_pages import SharedMapping
+from dsm_native._store import attached
 from dsm_native._values.arrays.memory_files import create_memfd
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError

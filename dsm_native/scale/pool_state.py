@@ -19,13 +19,13 @@ from collections.abc import Callable, Container, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
-from dsm_native import attached
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._native import open_items, upstream
 from dsm_native._native import steady_time as time
+from dsm_native._store import attached
+from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import KeyNotFoundError
-from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.scale.boards import Board
 from dsm_native.scale.messages import Retained
 from dsm_native.scale.parcels import is_loaded, load_stored

@@ -20,11 +20,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from dsm_native import attached
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.script_names import frozen_names, pickled_names, published
+from dsm_native._store import attached
+from dsm_native._store.regions.hidden import hidden_region, versioned
 from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import (
     ClosedError,
@@ -33,14 +34,13 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.hidden import hidden_region, versioned
 from dsm_native.shipping import pickling, script
 from dsm_native.shipping.global_generators import allowing_copies
 from dsm_native.shipping.namespaces import globals_of
 from dsm_native.shipping.script import MainModule, Script, served
 
 if TYPE_CHECKING:
-    from dsm_native.attached import ClusterLike
+    from dsm_native._store.attached import ClusterLike
 
 REGION = "\0definitions"  # (name, process, script) -> the pickle, or why pickling failed
 BYTES_MAX = 16 << 20  # per definition, including the globals that it uses

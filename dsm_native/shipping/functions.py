@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from dsm_native._native.tasks.payload import living
 from dsm_native._native.tasks.worker_channel import Function
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.regions.region import Region
+from dsm_native._store.regions.region import Region
 from dsm_native.shipping.global_generators import note_initializer
 from dsm_native.shipping.namespaces import Afresh, globals_of, list_wrapped, name_of
 from dsm_native.shipping.pickling import Encoded, is_importable, tasks_are_submitted

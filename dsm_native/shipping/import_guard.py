@@ -20,14 +20,14 @@ from posix import urandom
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._native import upstream
 from dsm_native._native.lifetime.proc import Stat
+from dsm_native._store import attached
 from dsm_native.exceptions import DSMError, UsageError
 
 if TYPE_CHECKING:
-    from dsm_native.attached import ClusterLike
+    from dsm_native._store.attached import ClusterLike
 
 DEPTH_MAX = 3
 WITHIN = "DSM_NATIVE_WITHIN"  # an environment variable of nodes: the enclosing clusters

@@ -25,7 +25,7 @@ from dsm_native._native.tasks.item_pickles import load_group
 from dsm_native._native.tasks.watch import Watch
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.record_codec import dump_call
-from dsm_native.regions.region import Region
+from dsm_native._store.regions.region import Region
 from dsm_native.shipping import namespaces, script
 from dsm_native.shipping.pickling import has_modules_by_value, is_importable, number_of
 from dsm_native.shipping.sharing import list_within

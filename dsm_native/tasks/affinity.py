@@ -8,8 +8,8 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_state, node_table
 from dsm_native._native.parsing import Count, parse_count
 from dsm_native._native.tasks.payload import primary_node
+from dsm_native._store.regions.region import Region
 from dsm_native.exceptions import UsageError
-from dsm_native.regions.region import Region
 
 
 def node_of(handle: Handle, node: Count | None, near: Any, region: Region | None) -> int:

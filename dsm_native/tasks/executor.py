@@ -12,10 +12,10 @@ from typing import Any, ParamSpec, TypeVar
 from dsm_native._base.task_settings import TaskSettings, check_settings
 from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
+from dsm_native._store.attached import reattach_scheduler
+from dsm_native._store.regions.region import Region
 from dsm_native._stored import stably_named
-from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import UsageError
-from dsm_native.regions.region import Region
 from dsm_native.tasks.broadcasts import Broadcasts, LocalValue
 from dsm_native.tasks.chunk_input import are_stored, preserve_items
 from dsm_native.tasks.future import TaskFuture

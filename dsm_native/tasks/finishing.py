@@ -12,8 +12,8 @@ import os
 import sys
 from typing import Any
 
-from dsm_native import attached
 from dsm_native._native import upstream
+from dsm_native._store import attached
 from dsm_native.exceptions import ClosedError
 from dsm_native.tasks.scheduler import Scheduler, unfinished
 from dsm_native.tasks.submitter import executors

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from dsm_native._native.tasks.mailbox import CALL, PLAIN, SPLIT_CALL
-from dsm_native.attached import current
+from dsm_native._store.attached import current
 from dsm_native.tasks.payloads import INLINE_BYTES, Encoded, Payloads
 from dsm_native.tasks.reuse import map_argument
 from dsm_native.tasks.spill import SpillFile

@@ -26,7 +26,6 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dsm_native import attached
 from dsm_native._base import memory_limit
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
@@ -34,6 +33,7 @@ from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
+from dsm_native._store import attached
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.nodes.strays import kill_strays
 from dsm_native.tasks.interrupts import Interrupts

@@ -54,6 +54,8 @@ from dsm_native._native.tasks.payload import (
 )
 from dsm_native._native.tasks.worker_channel import Outcome, Task
 from dsm_native._native.values.record_codec import dump_call
+from dsm_native._store.regions.hidden import hidden_region
+from dsm_native._store.regions.sessions import attach_clocks
 from dsm_native._values.arrays.shared_views import needs_reducer
 from dsm_native.exceptions import (
     CorruptError,
@@ -61,8 +63,6 @@ from dsm_native.exceptions import (
     LimitError,
     StoreFullError,
 )
-from dsm_native.regions.hidden import hidden_region
-from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import MAIN, pickled
 from dsm_native.shipping.pickling import Encoded as Encoded
 from dsm_native.shipping.unchanged import (

@@ -73,12 +73,12 @@ from dsm_native._native.tasks.worker_channel import (
     take_replies,
 )
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._store.regions.region import Region
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError, UsageError
 from dsm_native.nodes.lifetimes import resume_if_held
 from dsm_native.nodes.preparation import works_for_another
 from dsm_native.nodes.surroundings import Watch
 from dsm_native.nodes.task_errors import Ended, describe_loss, given_up, lost
-from dsm_native.regions.region import Region
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.functions import Functions
 from dsm_native.tasks.affinity import node_of

@@ -14,7 +14,6 @@ from concurrent.futures import CancelledError
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
-from dsm_native import attached
 from dsm_native._base.memory_limit import Limited, MemoryLimit
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
@@ -25,8 +24,9 @@ from dsm_native._native.cluster.members import watching
 from dsm_native._native.tasks.mailbox import ERROR, ITEM_PICKLE, REFUSED, plain
 from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._store import attached
+from dsm_native._store.health.detection import unpacked
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
-from dsm_native.health.detection import unpacked
 from dsm_native.shipping.pickling import tasks_are_submitted
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.dependencies import Dependent, encode_others

@@ -19,8 +19,8 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import DSMError
-from dsm_native.regions.hidden import cached_region
 from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.maps import RunningMaps
 

@@ -13,8 +13,8 @@ import pytest
 from campaigns import choose_seed
 
 import dsm_native as dsm
-from dsm_native.arrays import array as array_module
-from dsm_native.arrays import indexing
+from dsm_native._store.arrays import array as array_module
+from dsm_native._store.arrays import indexing
 
 ARITHMETIC = ["+", "-", "*", "/", "//", "%", "&", "|", "^", "<<", "@"]
 # `a` and `b` are the arrays under test. `n` is always an ndarray of the same shape.

@@ -186,7 +186,7 @@ def test_a_notifier_that_outlives_its_module_is_collected_silently():
 import sys, dsm_native as dsm
 with dsm.Cluster(nodes=1) as cluster:
     notifier = cluster.array("grid", 8).notifier()
-module = vars(sys.modules["dsm_native.arrays.interop"])
+module = vars(sys.modules["dsm_native._store.arrays.interop"])
 module.update(dict.fromkeys(module))  # as the interpreter does at exit
 del notifier
 """)

@@ -15,7 +15,7 @@ from array_holder import HOLDER, in_thread
 from processes import eventually, expect_line, run, segments_of, started
 
 import dsm_native as dsm
-from dsm_native.arrays import opening
+from dsm_native._store.arrays import opening
 
 
 @pytest.mark.parametrize("order", ["C", "F"])

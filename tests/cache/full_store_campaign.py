@@ -17,7 +17,7 @@ import time
 import warnings
 
 import dsm_native as dsm
-from dsm_native.cache.batches import put_batch, read_batch
+from dsm_native._store.cache.batches import put_batch, read_batch
 
 PAGE_SIZES = [60, 400, 1500, 3500, 12_000, 70_000, 300_000]
 KEPT_SIZES = [8, 100, 1000, 5000, 40_000]

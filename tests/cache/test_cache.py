@@ -15,7 +15,7 @@ from processes import eventually
 from storages import counted
 
 import dsm_native as dsm
-from dsm_native.regions import holders
+from dsm_native._store.regions import holders
 
 ASKING = 16
 

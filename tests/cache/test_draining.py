@@ -7,7 +7,7 @@ from dsm_native.cli.service import stop
 
 PROGRAM = """
 import pathlib, sys, dsm_native as dsm
-from dsm_native.cache import draining
+from dsm_native._store.cache import draining
 from dsm_native.cli.service import stop
 draining.ANSWER_S = 30  # for an overloaded machine
 class Writer:

@@ -10,7 +10,7 @@ from processes import eventually
 from segments import SMALL, Segment, needle
 
 import dsm_native as dsm
-from dsm_native.cache import base, loading
+from dsm_native._store.cache import base, loading
 
 
 def test_replicas_by_default_and_by_choice(shared, label):
@@ -98,7 +98,7 @@ def test_a_holder_that_cannot_be_removed_at_once_is_removed_later(shared, label,
 
     def change():
         with cache.changing(1):
-            monkeypatch.setattr("dsm_native.cache.cache.forget", fail)
+            monkeypatch.setattr("dsm_native._store.cache.cache.forget", fail)
 
     cache = shared.cache(label, load=fail, save=fail)
     with monkeypatch.context() as patch:

@@ -19,8 +19,8 @@ from processes import environment, eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.caches.cache import call_key
-from dsm_native.cache import variants
-from dsm_native.cache.settings import CacheSettings
+from dsm_native._store.cache import variants
+from dsm_native._store.cache.settings import CacheSettings
 
 calls = []
 

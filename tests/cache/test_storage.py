@@ -17,7 +17,7 @@ from storages import Slow
 
 import dsm_native as dsm
 from dsm_native import stores
-from dsm_native.cache import write_back
+from dsm_native._store.cache import write_back
 
 SEED = choose_seed()
 

@@ -11,7 +11,7 @@ import pytest
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.cache import loading
+from dsm_native._store.cache import loading
 
 SIZE = 4 << 20
 VALUES = {"bytes": bytes(SIZE), "array": np.ones(SIZE, "u1"), "model": {"w": np.ones(SIZE, "u1")}}

@@ -19,8 +19,8 @@ from processes import await_removal, eventually, run
 import dsm_native as dsm
 from dsm_native._base import stale_segments
 from dsm_native._native.lifetime.header import DETACHED
-from dsm_native.cache import batches
-from dsm_native.cache.waiting import run_locked
+from dsm_native._store.cache import batches
+from dsm_native._store.cache.waiting import run_locked
 from dsm_native.cli import service
 from dsm_native.cluster import refusals
 from dsm_native.cluster.adapters import LINGER_S, cache_name, cluster_name

@@ -15,7 +15,7 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native import cli
-from dsm_native.checkpoints import directory
+from dsm_native._store.checkpoints import directory
 
 
 def state(cluster):

@@ -16,7 +16,7 @@ from children import Child, forever
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.checkpoints import directory, timer
+from dsm_native._store.checkpoints import directory, timer
 from dsm_native.cluster.restore import verify
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import dsm_native as dsm
 from dsm_native._native.checkpoints.frames import frame_bytes_padded, frame_head
-from dsm_native.checkpoints import chain, directory
+from dsm_native._store.checkpoints import chain, directory
 
 SEED = 20261
 

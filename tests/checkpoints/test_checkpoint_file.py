@@ -9,8 +9,8 @@ import pytest
 
 import dsm_native as dsm
 from dsm_native._native.checkpoints.frames import DISK_BLOCK_BYTES, FrameBuffer
-from dsm_native.checkpoints.file import CheckpointFile
-from dsm_native.checkpoints.frames import GENS, FrameReader, FrameWriter
+from dsm_native._store.checkpoints.file import CheckpointFile
+from dsm_native._store.checkpoints.frames import GENS, FrameReader, FrameWriter
 
 write, open_file = os.write, os.open
 

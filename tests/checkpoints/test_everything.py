@@ -19,9 +19,9 @@ from processes import eventually, stop
 
 import dsm_native as dsm
 from dsm_native._native.checkpoints.checkpoint import is_paused
-from dsm_native.checkpoints import directory
-from dsm_native.checkpoints.everything import LARGE_ITEMS
-from dsm_native.regions.hidden import hidden_region
+from dsm_native._store.checkpoints import directory
+from dsm_native._store.checkpoints.everything import LARGE_ITEMS
+from dsm_native._store.regions.hidden import hidden_region
 from dsm_native.residents.ledger import open_ledger
 
 

@@ -8,7 +8,7 @@ from processes import expect_line, started, stop
 import dsm_native as dsm
 
 CHECKPOINTER = """import math, sys, time
-from dsm_native.checkpoints.directory import locked
+from dsm_native._store.checkpoints.directory import locked
 with locked(sys.argv[1], math.inf):
     print("holding", flush=True)
     time.sleep(600)"""

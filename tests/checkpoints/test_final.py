@@ -10,8 +10,8 @@ import pytest
 from processes import TIMEOUT_S, eventually, run, segments_of
 
 import dsm_native as dsm
-from dsm_native.checkpoints import timer
-from dsm_native.checkpoints.final import SaveLock
+from dsm_native._store.checkpoints import timer
+from dsm_native._store.checkpoints.final import SaveLock
 
 
 @pytest.fixture(params=["Cluster", "open"])
@@ -84,7 +84,7 @@ def test_backing_store_may_wait_for_another_thread_that_closes(saving, name, tmp
 
 DAEMON = """
 import atexit, sys, threading, dsm_native as dsm
-from dsm_native.checkpoints import timer
+from dsm_native._store.checkpoints import timer
 cluster = dsm.open(sys.argv[1], stripes=16, checkpoint_path=sys.argv[2], checkpoint_interval=3600)
 cluster["last"] = 1
 write, began, exits = timer.write_generation, threading.Event(), threading.Event()

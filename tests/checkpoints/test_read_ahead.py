@@ -10,7 +10,7 @@ import threading
 import pytest
 
 import dsm_native as dsm
-from dsm_native.checkpoints.read_ahead import read_ahead
+from dsm_native._store.checkpoints.read_ahead import read_ahead
 from dsm_native.cluster.restore import READ_AHEAD_BYTES_MIN
 
 
@@ -34,7 +34,7 @@ def test_pipe_is_read_by_the_caller_which_ctrl_c_can_interrupt(tmp_path, monkeyp
     with dsm.Cluster(1) as cluster:
         cluster["large"] = bytes(READ_AHEAD_BYTES_MIN)
         cluster.checkpoint(tmp_path)
-    monkeypatch.delattr("dsm_native.checkpoints.read_ahead.Thread")
+    monkeypatch.delattr("dsm_native._store.checkpoints.read_ahead.Thread")
     with (
         subprocess.Popen(["cat", tmp_path / "00000001.full"], stdout=subprocess.PIPE) as writer,
         dsm.restore(f"/proc/self/fd/{writer.stdout.fileno()}") as cluster,

@@ -15,7 +15,7 @@ from processes import ROOT, TIMEOUT_S, eventually, run
 from segments import KEYS, Segment, create_filled_cluster, needle, value_of
 
 import dsm_native as dsm
-from dsm_native.checkpoints import checkpoint
+from dsm_native._store.checkpoints import checkpoint
 
 KINDS = {
     "sequential": {"consistency": "sequential"},

@@ -13,7 +13,7 @@ from children import Child
 from processes import eventually, run
 
 import dsm_native as dsm
-from dsm_native.checkpoints.timer import save
+from dsm_native._store.checkpoints.timer import save
 
 
 def start(name, path, interval=3600):

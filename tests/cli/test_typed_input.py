@@ -11,10 +11,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import dsm_native as dsm
+from dsm_native._store.regions.trace import TracedMessage, chart
 from dsm_native.cli import main
 from dsm_native.cli.syntax import parse_duration, parse_input, parse_key, parse_value
 from dsm_native.prometheus import Counter
-from dsm_native.regions.trace import TracedMessage, chart
 
 LITERALS = {
     "42": 42, "-7": -7, "+5": 5, "0": 0, "0.5": 0.5, "0e0": 0.0, "1e3": 1000.0, "0xff": 255,

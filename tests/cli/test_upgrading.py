@@ -15,7 +15,7 @@ import dsm_native as dsm
 from dsm_native._base import stale_segments
 from dsm_native._native.checkpoints.frames import hash64
 from dsm_native._native.lifetime.header import DETACHED
-from dsm_native.checkpoints import directory, frames
+from dsm_native._store.checkpoints import directory, frames
 from dsm_native.cli import service
 
 # Stands in for a node of another release. It uses only the parts that all layouts share.

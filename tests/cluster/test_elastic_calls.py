@@ -17,7 +17,7 @@ import dsm_native as dsm
 from dsm_native._native.tasks.worker_channel import Wakeup
 
 HEAVY = ("asyncio", "numpy", "ssl", "subprocess", "multiprocessing", "psutil")
-HEAVY += ("sqlite3", "_hashlib", "html", "dsm_native.checkpoints.frames")
+HEAVY += ("sqlite3", "_hashlib", "html", "dsm_native._store.checkpoints.frames")
 
 
 def test_wakeup_reaches_a_sleeping_thread_and_is_never_lost(shared):

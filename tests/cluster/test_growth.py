@@ -10,7 +10,7 @@ import pytest
 from processes import TIMEOUT_S
 
 import dsm_native as dsm
-from dsm_native.cache import coroutines
+from dsm_native._store.cache import coroutines
 
 STRIPE_KEYS_MAX = 14 * ((1 << 22) // 16 - 1)
 

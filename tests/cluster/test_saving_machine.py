@@ -46,7 +46,7 @@ def test_user_starts_and_saves_after_any_step_of_roots_save(first_orders):
     run_as_root(f"""
 sys.path.append("{ROOT}/tests")
 from processes import eventually
-from dsm_native.checkpoints import timer
+from dsm_native._store.checkpoints import timer
 folder = os.environ["TMPDIR"] + "/state"
 os.mkdir(folder)
 os.chown(folder, USER, USER)
@@ -102,7 +102,7 @@ assert {file.stat().st_uid for file in folder.rglob("*")} == {USER}
 def test_root_yields_to_a_user_that_starts_during_its_save(step):
     run_as_root(f"""
 import logging, pathlib
-from dsm_native.checkpoints import timer
+from dsm_native._store.checkpoints import timer
 logging.disable()
 folder = pathlib.Path(os.environ["TMPDIR"], "state")
 folder.mkdir()

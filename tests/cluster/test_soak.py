@@ -30,10 +30,10 @@ from processes import TIMEOUT_S, eventually
 from segments import Segment
 
 import dsm_native as dsm
-from dsm_native.cache.contents import ENTRIES, cache_names
+from dsm_native._store.cache.contents import ENTRIES, cache_names
+from dsm_native._store.regions import key_lock, sessions
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.prometheus import Counter, Gauge, Histogram, generate_latest
-from dsm_native.regions import key_lock, sessions
-from dsm_native.regions.hidden import cached_region
 
 SECONDS = length(0.0, 480.0, "DSM_SOAK_S")
 PERIODS_MIN = 2

@@ -15,8 +15,8 @@ SLOW_IMPORTS = {
     "ast", "datetime", "pickle", "queue", "random", "subprocess", "uuid", "zlib",
     "dsm_native._native.tasks.mailbox", "dsm_native._native.replication.replica_reader",
     "dsm_native.nodes.guard", "dsm_native.nodes.preparation",
-    "dsm_native.arrays.array", "dsm_native.cache.cache",
-    "dsm_native.regions.replicated", "dsm_native.sync.queues", "dsm_native.tasks",
+    "dsm_native._store.arrays.array", "dsm_native._store.cache.cache",
+    "dsm_native._store.regions.replicated", "dsm_native._store.sync.queues", "dsm_native.tasks",
 }  # fmt: skip
 
 SCRIPT = """
@@ -39,7 +39,7 @@ def test_reading_one_key_imports_no_slow_module():
     with dsm.Cluster(nodes=1) as cluster:
         cluster.region("users")["ada"] = {"id": 1}
         imported = set(run_python(SCRIPT, cluster.name).split())
-    assert "dsm_native.regions.region" in imported
+    assert "dsm_native._store.regions.region" in imported
     assert not imported & SLOW_IMPORTS
 
 
@@ -54,7 +54,7 @@ with dsm.open({name!r}, {settings}) as cluster, dsm.open({name!r}, {settings}):
 print(*set(sys.modules) - before)
 """
     imported = set(run_python(script).split())
-    assert "dsm_native.health.presets" in imported
+    assert "dsm_native._store.health.presets" in imported
     assert not imported & SLOW_IMPORTS
 
 
@@ -69,10 +69,10 @@ def test_default_preset_has_the_defaults_of_the_class(name):
 def test_node_imports_no_module_for_replicated_regions_or_submitters():
     script = "from sys import modules as m; old = {*m}; import dsm_native.node; print(*{*m} - old)"
     imported = set(run_python(script).split())
-    assert "dsm_native.regions.sessions" in imported
+    assert "dsm_native._store.regions.sessions" in imported
     assert not imported & {
         "asyncio", "concurrent.futures", "numpy", "random",
-        "dsm_native.regions.consensus", "dsm_native.regions.replicated",
+        "dsm_native._store.regions.consensus", "dsm_native._store.regions.replicated",
     }  # fmt: skip
 
 

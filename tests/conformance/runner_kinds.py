@@ -17,7 +17,8 @@ from cluster_pools import cluster_pool
 from runner_calls import run_nested
 
 import dsm_native as dsm
-from dsm_native import attached, mp
+from dsm_native import mp
+from dsm_native._store import attached
 from dsm_native.cli.service import stop as stop_cluster
 
 

@@ -14,7 +14,7 @@ from etcd_members import etcd
 from processes import TIMEOUT_S, eventually, fresh_name, stop
 
 import dsm_native as dsm
-from dsm_native.regions.call_threads import THREADS
+from dsm_native._store.regions.call_threads import THREADS
 
 
 def test_calls_wait_for_a_stopped_etcd_outside_the_loop():

@@ -28,10 +28,10 @@ from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.values.record_codec import dumps, loads
-from dsm_native.checkpoints.frames import FrameReader
-from dsm_native.checkpoints.saved import SavedCheckpoint
+from dsm_native._store.checkpoints.frames import FrameReader
+from dsm_native._store.checkpoints.saved import SavedCheckpoint
+from dsm_native._store.health.detection import check_detection, packed
 from dsm_native.cluster.restore import Loader
-from dsm_native.health.detection import check_detection, packed
 
 # A checkpoint is given to its target as frames without checksums, which the target then seals.
 # Otherwise nearly every mutation would be refused at the checksum and test nothing behind it.

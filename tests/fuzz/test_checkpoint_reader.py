@@ -15,7 +15,7 @@ from readers import join_frames, read_checkpoint, sample_checkpoints, split_fram
 
 import dsm_native as dsm
 from dsm_native._native.checkpoints.frames import hash64
-from dsm_native.checkpoints.directory import read_manifest
+from dsm_native._store.checkpoints.directory import read_manifest
 
 SEED = int(os.environ.get("DSM_SEED", "27"))
 CPU_SECONDS_MAX, BYTES_MAX = 5, 32 << 20  # for one input

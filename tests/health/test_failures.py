@@ -23,7 +23,7 @@ from processes import environment, eventually, expect_line, started, stop
 from stopped_holder import stop_inside
 
 import dsm_native as dsm
-from dsm_native.health.failures import failures_of
+from dsm_native._store.health.failures import failures_of
 
 # For tests that fail if a node is fenced only because the machine is slow.
 LENIENT = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=2000)
@@ -166,8 +166,8 @@ def test_stopped_owner_suspects_no_node_after_it_resumes(name):
     source = """
 import sys, time
 import dsm_native as dsm
-from dsm_native.health.detection import packed, unpacked
-from dsm_native.health.failures import failures_of
+from dsm_native._store.health.detection import packed, unpacked
+from dsm_native._store.health.failures import failures_of
 watch = dsm.Detection(heartbeat_ms=20, suspect_ms=100, timeout_ms=1400)
 with dsm.Cluster(nodes=3, name=sys.argv[1], stripes=64, detection=watch) as cluster:
     print("ready", flush=True)

@@ -11,7 +11,7 @@ from processes import eventually, segments_of
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
-from dsm_native.health import detection
+from dsm_native._store.health import detection
 
 
 @pytest.fixture

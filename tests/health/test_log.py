@@ -11,7 +11,7 @@ from children import Child
 from processes import eventually, run
 
 import dsm_native as dsm
-from dsm_native.health.log import _LogSubscription
+from dsm_native._store.health.log import _LogSubscription
 
 
 class ForwardingHandler(logging.Handler):

@@ -16,7 +16,7 @@ import pytest
 from processes import environment
 
 import dsm_native as dsm
-from dsm_native.checkpoints import checkpoint
+from dsm_native._store.checkpoints import checkpoint
 from dsm_native.tasks.spill import SpillFile
 
 MIB = 1 << 20

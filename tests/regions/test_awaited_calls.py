@@ -16,8 +16,8 @@ from stopped_holder import HOLDER, stopped_holder
 
 import dsm_native as dsm
 from dsm_native._native.waiting import busy_lines, version_of
-from dsm_native.regions import call_threads
-from dsm_native.regions.call_threads import THREADS, CallThreads
+from dsm_native._store.regions import call_threads
+from dsm_native._store.regions.call_threads import THREADS, CallThreads
 
 NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
 
@@ -420,7 +420,7 @@ def test_delete_behind_a_queued_put_does_not_time_out_in_the_queue(nodeless, mon
 
     with ThreadPoolExecutor(1) as thread:
         pool = SimpleNamespace(get=lambda: thread)
-        monkeypatch.setattr("dsm_native.cache.coroutines._pool", pool)
+        monkeypatch.setattr("dsm_native._store.cache.coroutines._pool", pool)
         asyncio.run(main(nodeless.cache("queued", save=save, delete=stored.pop)))
     assert stored == {"a": 1}
 

@@ -17,8 +17,8 @@ from consensus_damage import JOURNAL_END_OFFSET, find_member_state, flip_bit
 from processes import ROOT, eventually, stop
 
 import dsm_native as dsm
-from dsm_native.regions.consensus import PROTOCOLS
-from dsm_native.regions.trace import chart
+from dsm_native._store.regions.consensus import PROTOCOLS
+from dsm_native._store.regions.trace import chart
 
 SHORT_S = 0.3
 

@@ -9,7 +9,7 @@ import pytest
 from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
-from dsm_native.regions.consensus import PROTOCOLS
+from dsm_native._store.regions.consensus import PROTOCOLS
 
 OUTSTANDING = 512  # requests of one member, as in csrc/replica/request.c
 

@@ -14,8 +14,8 @@ from children import Child
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.regions import consensus_transaction
-from dsm_native.regions.replicated import ReplicatedRegion
+from dsm_native._store.regions import consensus_transaction
+from dsm_native._store.regions.replicated import ReplicatedRegion
 
 MONEY = 1000
 REGIONS = {"cash": "raft", "bank": "paxos", "loans": "two_phase_commit"}

@@ -13,8 +13,8 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._native.tasks.mailbox import plain
-from dsm_native.regions import sessions
-from dsm_native.regions.hidden import cached_region
+from dsm_native._store.regions import sessions
+from dsm_native._store.regions.hidden import cached_region
 
 MS = 150  # of all links, so that nothing arrives by chance
 

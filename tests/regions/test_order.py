@@ -12,7 +12,7 @@ import pytest
 from processes import ROOT, TIMEOUT_S, eventually, expect_line, fresh_name, run, started, stop
 
 import dsm_native as dsm
-from dsm_native.regions.sessions import SessionClocks
+from dsm_native._store.regions.sessions import SessionClocks
 
 PROTOCOLS = ("raft", "paxos", "two_phase_commit", "custom_protocol:Synod")
 KEYS = 30_000  # far more than a log holds

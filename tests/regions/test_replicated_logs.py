@@ -13,7 +13,7 @@ from segments import SMALL, Segment
 
 import dsm_native as dsm
 from dsm_native._native.regions.region import RegionCore
-from dsm_native.regions.consensus_transaction import decisions
+from dsm_native._store.regions.consensus_transaction import decisions
 
 NEEDLE = b"too long for a slot"
 LONG = NEEDLE + bytes(1000)

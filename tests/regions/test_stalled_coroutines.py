@@ -26,8 +26,8 @@ from dsm_native._native.stalls import (
     must_stall,
     stalled_lines,
 )
-from dsm_native.cache import batches
-from dsm_native.regions import sessions
+from dsm_native._store.cache import batches
+from dsm_native._store.regions import sessions
 
 NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
 LARGE = bytes(1 << 17)

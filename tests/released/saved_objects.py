@@ -11,7 +11,7 @@ from pathlib import Path
 
 import dsm_native as dsm
 from dsm_native import prometheus
-from dsm_native.health.links import Link
+from dsm_native._store.health.links import Link
 
 NAME = "released_objects"
 FAILURE = {"when": 1.0, "member": "node", "node": 2, "pid": 3, "incarnation": 4}

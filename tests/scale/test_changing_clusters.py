@@ -14,7 +14,7 @@ from dask_hosts import LOOPBACK, end, start_host, start_scheduler
 from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
-from dsm_native import attached
+from dsm_native._store import attached
 from dsm_native.scale import HostsExecutor, HostsPool, dask_attempts, host
 
 distributed = pytest.importorskip("distributed")

@@ -21,7 +21,7 @@ import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clear_expired, control_of, read_state
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native._native.lifetime import rules
-from dsm_native.checkpoints import checkpoint, directory, schedule
+from dsm_native._store.checkpoints import checkpoint, directory, schedule
 from dsm_native.cli import main
 
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d"

@@ -11,8 +11,8 @@ from segments import Segment
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native.checkpoints import schedule
-from dsm_native.checkpoints.schedule import save_if_scheduled
+from dsm_native._store.checkpoints import schedule
+from dsm_native._store.checkpoints.schedule import save_if_scheduled
 
 SHAPE = {"replication_factor": 1, "stripes": 1024, "segment_bytes": 128 << 20}
 # For that shape, from `lay_out_node`: the first stripes' table words, and the first run's entry.

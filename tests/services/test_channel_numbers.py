@@ -14,9 +14,9 @@ from processes import remove_segments
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native.checkpoints import directory
+from dsm_native._store.checkpoints import directory
+from dsm_native._store.sync import channel_backlog, channel_log, channel_numbers
 from dsm_native.cli import main
-from dsm_native.sync import channel_backlog, channel_log, channel_numbers
 
 
 @pytest.fixture(params=["data_dir", "restore"])
@@ -129,7 +129,7 @@ def test_rollback_in_place_does_not_reuse_the_numbers_of_later_channels(start, n
 
 def test_checkpoint_of_a_release_without_the_log_raises_all_later_numbers(start, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("dsm_native.checkpoints.checkpoint.describe_log", lambda _: None)
+        patch.setattr("dsm_native._store.checkpoints.checkpoint.describe_log", lambda _: None)
         list_new(start)
     assert list_new(start, "a") == list_new(start, "b") == []
 

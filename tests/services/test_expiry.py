@@ -82,7 +82,7 @@ def test_unsaved_values_hold_the_cluster_until_they_are_saved(
 
 
 def test_stop_refuses_to_discard_unsaved_values(name, execute, monkeypatch):
-    monkeypatch.setattr("dsm_native.cache.draining.ANSWER_S", 0)
+    monkeypatch.setattr("dsm_native._store.cache.draining.ANSWER_S", 0)
     execute(f"open_cache(dsm.open(name, stripes=16))['row'] = 'value'; {KILL}")
     assert main(["stop", name]) == 1
     assert main(["stop", name, "--no-checkpoint"]) == 0

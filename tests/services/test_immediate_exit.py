@@ -13,11 +13,11 @@ from segments import Segment
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native.checkpoints import directory, schedule
+from dsm_native._store.checkpoints import directory, schedule
 
 JOB = """
 import fcntl, os, signal, sys, threading, time, dsm_native as dsm
-from dsm_native.checkpoints import directory, pending, timer
+from dsm_native._store.checkpoints import directory, pending, timer
 from dsm_native.cluster import immediate_exit
 name, folder, place = sys.argv[1:]
 timer.FINAL_TIMEOUT_S = 3600

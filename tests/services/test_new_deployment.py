@@ -10,10 +10,10 @@ from processes import TIMEOUT_S, eventually
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native._store.regions.hidden import cached_region
 from dsm_native.cli import main
 from dsm_native.nodes.launch import PACKAGE_PARENT
 from dsm_native.nodes.preparation import current_environment
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import programs, registry
 
 JOBS = """
@@ -95,7 +95,7 @@ print(*{cluster.submit(os.getcwd).result() for _ in range(20)})
 
 APP = """
 import os, sys, time, dsm_native as dsm
-from dsm_native.checkpoints.scope import has_held_tasks
+from dsm_native._store.checkpoints.scope import has_held_tasks
 from dsm_native.residents import resumption
 resumption.OWN_DELAY_S = resumption.OTHER_DELAY_S = 3600
 exec(os.environ["BEFORE"])

@@ -18,7 +18,7 @@ from units import unit_fixture  # noqa: F401
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.lifetime import header
-from dsm_native.checkpoints import timer
+from dsm_native._store.checkpoints import timer
 from dsm_native.cli import main
 from dsm_native.dashboard.page import _state
 
@@ -134,7 +134,7 @@ def counts_as_saved(name):
 ENDINGS = {"exit": "", "os._exit": "os._exit(0)", "SIGTERM": "signal.raise_signal(signal.SIGTERM)"}
 LINGERING = DAEMON.replace("stripes=16", "stripes=16, linger=600")
 AFTER_SNAPSHOT = """
-from dsm_native.checkpoints import directory
+from dsm_native._store.checkpoints import directory
 cluster, commit = join(), directory.commit
 cluster["orders"] = 1
 def interrupt(*arguments):
@@ -175,7 +175,7 @@ def test_child_that_exits_during_the_last_save_of_its_parent_saves(unit, name, t
     source = """
 start, decision = os.pipe(), os.pipe()
 if not (pid := os.fork()):
-    from dsm_native.checkpoints import timer
+    from dsm_native._store.checkpoints import timer
     directory.commit, save = commit, timer.save
     timer.save = lambda *a, **k: (os.write(decision[1], b"."), save(*a, **k))
     os.read(start[0], 1)
@@ -202,7 +202,7 @@ def test_exit_by_c_code_saves(unit, name, tmp_path):
 
 def test_immediate_exit_inside_a_checkpoint_does_not_wait_for_it(unit, name, tmp_path):
     source = """
-from dsm_native.checkpoints import directory, timer
+from dsm_native._store.checkpoints import directory, timer
 timer.FINAL_TIMEOUT_S = 3600
 with directory.writing(join()._handle, f"{folder}/{name}", None):
     os._exit(7)

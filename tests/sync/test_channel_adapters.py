@@ -12,8 +12,8 @@ from children import Child
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.regions.hidden import cached_region
-from dsm_native.sync.channels import REGION
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync.channels import REGION
 
 pytest.importorskip("channels")
 socketio = pytest.importorskip("socketio")

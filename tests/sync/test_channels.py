@@ -13,8 +13,8 @@ from children import Child, forever
 from processes import await_removal, eventually
 
 import dsm_native as dsm
-from dsm_native.regions.hidden import cached_region
-from dsm_native.sync import channels
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync import channels
 
 CLEAN = multiprocessing.get_context("forkserver")
 

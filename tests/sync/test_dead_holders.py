@@ -10,8 +10,8 @@ from processes import eventually
 from segments import Segment
 
 import dsm_native as dsm
-from dsm_native.regions.hidden import cached_region
-from dsm_native.regions.key_lock import _REGION
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.regions.key_lock import _REGION
 
 REMEMBERED = 1024
 DEAD_HOLDERS = slice(496, 504)  # the count in the control header

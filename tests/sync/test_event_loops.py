@@ -24,7 +24,7 @@ from processes import eventually
 import dsm_native as dsm
 from dsm_native._native.primitives import event_loops
 from dsm_native._native.primitives.listener import KeyWatch, Listener, ObjectWatch
-from dsm_native.regions.timestamp_wait import StampedWait
+from dsm_native._store.regions.timestamp_wait import StampedWait
 
 TIMEOUT_S = 20
 GATES = {
@@ -264,7 +264,7 @@ def test_loop_without_a_free_descriptor_still_wakes(corner):
 
 
 def test_one_waiter_polls_a_replica_for_all(corner, monkeypatch):
-    monkeypatch.setattr("dsm_native.regions.timestamp_wait.REPLICA_POLL_S", 0.001)
+    monkeypatch.setattr("dsm_native._store.regions.timestamp_wait.REPLICA_POLL_S", 0.001)
     region = corner.cluster.region(f"{corner.prefix} replicated", consistency="eventual")
     polled, poll = [], StampedWait._poll_async
     monkeypatch.setattr(
@@ -288,7 +288,7 @@ def test_one_waiter_polls_a_replica_for_all(corner, monkeypatch):
 
 
 def test_waiters_of_a_cache_load_wake_when_it_ends(corner, run_loop, without_timer, monkeypatch):
-    monkeypatch.setattr("dsm_native.cache.loading.RECHECK_S", 3600)
+    monkeypatch.setattr("dsm_native._store.cache.loading.RECHECK_S", 3600)
     cache = corner.cache(f"{corner.prefix} prices")
 
     async def main():

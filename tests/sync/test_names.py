@@ -10,8 +10,8 @@ from children import Child, forever
 from processes import eventually, run
 
 import dsm_native as dsm
-from dsm_native.regions.hidden import cached_region
-from dsm_native.sync import queue_settings
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync import queue_settings
 
 
 def test_unused_names_are_reclaimed(nodeless):

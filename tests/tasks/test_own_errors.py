@@ -21,8 +21,8 @@ import dsm_native as dsm
 resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
 cluster, held = dsm.attach(sys.argv[1]), []
 # Modules are imported on first use, which takes a descriptor too.
-import dsm_native.arrays.opening, dsm_native.health.checking, dsm_native.health.losses
-import dsm_native.health.detection
+import dsm_native._store.arrays.opening, dsm_native._store.health.checking, dsm_native._store.health.losses
+import dsm_native._store.health.detection
 
 def spend(spare):
     try:

@@ -18,9 +18,9 @@ from processes import eventually, node_pids, started
 
 import dsm_native as dsm
 from dsm_native._native.primitives.sync import named_objects
-from dsm_native.regions.hidden import cached_region
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.sync import queues
 from dsm_native.residents import actor_records, ledger, registry, shared_parts
-from dsm_native.sync import queues
 
 TIMEOUT_S = 120  # two intervals of the sweep that deletes what a killed submitter has left
 VICTIMS = ("submitter", "node", "keeper", "actor")

@@ -1,5 +1,5 @@
 # Puts and gets the messages of a broadcast channel (csrc/channel/channel.h).
-# dsm_native.sync.channels adds the rest.
+# dsm_native._store.sync.channels adds the rest.
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.free_threading cimport make_immortal, replace_word

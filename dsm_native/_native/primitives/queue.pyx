@@ -1,4 +1,4 @@
-# Encodes a queue's items and implements put and get. dsm_native.sync.queues adds the rest.
+# Encodes a queue's items and implements put and get. dsm_native._store.sync.queues adds the rest.
 #
 # Items use the codecs of region values. An item is stored in the queue's own slots if it fits:
 # DSM_SYNC_ITEM_BYTES, or one slot with acknowledgement. A larger item is an object in a hidden
@@ -51,7 +51,7 @@ cdef extern from "sync/sync_queue.h" nogil:
     cbool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync) noexcept
 
 
-# The key of an item in the hidden region. dsm_native.sync.queues reads the first three fields.
+# The key of an item in the hidden region. dsm_native._store.sync.queues reads the first three fields.
 cdef struct ItemKey:
     uint32_t queue
     uint32_t pid

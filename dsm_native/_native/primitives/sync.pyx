@@ -3,7 +3,7 @@
 # An attempt is one call of the core, which blocks for at most one slice. The first attempt holds
 # the GIL. A waiter then sleeps without it, in slices of at most 50 ms. After each slice it checks
 # for signals, the timeout, a stopped cluster and dead holders. A greenlet waits in its hub instead
-# (event_loops.py). dsm_native.sync.locks adds `with`, `await` and pickling.
+# (event_loops.py). dsm_native._store.sync.locks adds `with`, `await` and pickling.
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
@@ -70,7 +70,7 @@ KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "cou
          "seat", "channel")
 BINARY_SEMAPHORE = "binary semaphore"  # the kind in the handovers of a semaphore with one permit
 
-cdef object publish_hook = None  # of dsm_native.regions.sessions, once it is imported
+cdef object publish_hook = None  # of dsm_native._store.regions.sessions, once it is imported
 cdef object merge_hook = None
 cdef object attach_hook = None
 

@@ -27,7 +27,7 @@ from dsm_native.exceptions import UsageError
 
 
 cdef bint is_plain(Handle handle, object value):
-    if SEEN in handle.kept:  # the task carries the session (dsm_native.regions.sessions)
+    if SEEN in handle.kept:  # the task carries the session (dsm_native._store.regions.sessions)
         return False
     # An immutable value that fits a record is sent without pickling.
     cdef int overflow = 0

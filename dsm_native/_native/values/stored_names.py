@@ -29,6 +29,13 @@ MOVED = {
     "arrays.shared_views": "_values.arrays.shared_views",
     "arrays.subclasses": "_values.arrays.subclasses",
     "_frozen": "_values.frozen",
+    "attached": "_store.attached",
+    "regions": "_store.regions",
+    "arrays": "_store.arrays",
+    "sync": "_store.sync",
+    "checkpoints": "_store.checkpoints",
+    "health": "_store.health",
+    "cache": "_store.cache",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

@@ -23,13 +23,13 @@ from typing import Any
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native.values import entries as codec
 from dsm_native._native.waiting import version_of
+from dsm_native._store.regions.region import DirectRegion
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
     StoreFullError,
     VersionConflictError,
 )
-from dsm_native.regions.region import DirectRegion
 
 REFERENCE_MIN = 3 << 61  # above every result of `new_number`
 NUMBERS_PER_BUNDLE = 64

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._store.regions.region import DirectRegion
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
@@ -38,7 +39,6 @@ from dsm_native.exceptions import (
 )
 from dsm_native.managed.owned.spare import free_spare
 from dsm_native.managed.proxy import managed_region
-from dsm_native.regions.region import DirectRegion
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle

@@ -17,7 +17,6 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Self, TypeVar
 
-from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native import steady_time as time
@@ -25,13 +24,14 @@ from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_value
 from dsm_native._native.values.hold import Hold
+from dsm_native._store import attached
+from dsm_native._store.regions.region import DirectRegion
+from dsm_native._store.sync.locks import Lock
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError, DSMError, StoreFullError
 from dsm_native.managed.owned import descriptors, holds, stalemate
 from dsm_native.managed.owned.bundles import Bundles, build_bundles
 from dsm_native.managed.owned.holders import Holders, Key, find_holders
 from dsm_native.managed.proxy import Proxy, new_number
-from dsm_native.regions.region import DirectRegion
-from dsm_native.sync.locks import Lock
 
 SLICE_S = 0.2
 ABANDONED_WAIT_S = 5.0  # how long all children may wait, once the manager's process is exiting

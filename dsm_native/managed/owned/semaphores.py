@@ -20,10 +20,10 @@ from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.primitives.lock import PERMITS_MAX
 from dsm_native._native.values.hold import Hold
 from dsm_native._native.waiting import process_alive, process_self, wait_version
+from dsm_native._store.regions.steps import run_step
+from dsm_native._store.sync import locks
 from dsm_native.exceptions import DSMError, UsageError, VersionConflictError
 from dsm_native.managed.owned.owner import Owner, Stored, checked, find_owner
-from dsm_native.regions.steps import run_step
-from dsm_native.sync import locks
 
 POLL_S = 0.002  # of `acquire_async`
 

@@ -7,13 +7,13 @@ spare, because a store may have many small gaps and none for a piece. All share 
 
 from contextlib import suppress
 
+from dsm_native._store.regions.region import DirectRegion
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
     StoreFullError,
     VersionConflictError,
 )
-from dsm_native.regions.region import DirectRegion
 
 KEYS = [f"spare{index}" for index in range(16)]
 PIECE_BYTES = 128 << 10

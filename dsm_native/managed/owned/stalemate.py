@@ -15,7 +15,7 @@ import threading
 from dsm_native._native import steady_time as time
 from dsm_native._native.lifetime.proc import read_start
 from dsm_native._native.waiting import process_alive
-from dsm_native.regions.region import DirectRegion
+from dsm_native._store.regions.region import DirectRegion
 
 CHILDREN, WAITING = "children", "waiting"
 REPORT_VALID_S = 1.0  # several slices of a wait

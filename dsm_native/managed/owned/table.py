@@ -39,6 +39,7 @@ from dsm_native._native.values.entries import (
     replace_garbage,
 )
 from dsm_native._native.waiting import version_of
+from dsm_native._store.sync.locks import Lock
 from dsm_native.exceptions import (
     CorruptError,
     DSMError,
@@ -51,7 +52,6 @@ from dsm_native.exceptions import (
 from dsm_native.managed.owned.owner import SLICE_S, Owner
 from dsm_native.managed.owned.spare import free_spare, require_spare
 from dsm_native.managed.proxy import new_number
-from dsm_native.sync.locks import Lock
 
 ROOT_BYTES = 2048  # of the rows in a root, which every call copies
 GROWTH = 6  # from one run to the next; more makes reads faster and writes slower

@@ -1,0 +1,9 @@
+"""The data of a cluster, as one process sees it through its handle.
+
+- `attached`: the clusters to which this process is attached
+- `regions`, `arrays`, `sync`, `cache`: the kinds of named objects
+- `checkpoints`: their copies on disk
+- `health`: failures, losses and statistics
+
+It imports `_values` and the layers below that. It starts no process.
+"""

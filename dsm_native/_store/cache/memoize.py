@@ -1,0 +1,474 @@
+"""`memoize`: the results of a function, computed once for all processes.
+
+The decorator runs when a module is imported, which may be before a cluster exists. The cache is
+therefore opened at the first call.
+
+A key has the function's name, a *variant* and the arguments. The variant is a hash of the code and
+the closure. It is recorded in the cluster before its first use, so an invalidation can reach all.
+
+A saved task holds the wrapper's code by value. That of release 0.8.0 calls `_Place`, `_identity`
+and `_key`, which must keep their parameters.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import threading
+from collections.abc import Callable
+from functools import partial
+from posix import urandom
+from types import CodeType, FunctionType, ModuleType
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
+
+from dsm_native._base.validation import check_name
+from dsm_native._base.value_digest import CACHED, ByValue, digest_value, name_definition
+from dsm_native._native.caches.cache import Bindings, Calls, Omitted, Parameters, call_key
+from dsm_native._native.parsing import Count, Duration, Size
+from dsm_native._native.regions.reader import missing
+from dsm_native._store import attached
+from dsm_native._store.cache.cache import Cache, CacheInfo
+from dsm_native._store.cache.loading import Request, obtain_async
+from dsm_native._store.cache.opening import open_cache
+from dsm_native._store.cache.settings import CacheSettings, check_cache_name, optional_seconds
+from dsm_native._store.cache.variants import list_variants, record_variant
+from dsm_native._stored import stably_named
+from dsm_native._values.frozen.bytecode import summarize
+from dsm_native._values.frozen.fingerprint import ABSENT, Fingerprint
+from dsm_native.exceptions import (
+    ArgumentTypeError,
+    ClusterNotFoundError,
+    KeyTypeError,
+    UsageError,
+)
+
+if TYPE_CHECKING:
+    from dsm_native._store.attached import ClusterLike
+
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+
+# Types whose values are equal only if their reprs are.
+_PLAIN = frozenset({str, int, bytes, float, bool, type(None), Omitted})
+_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+_FORWARDING = [inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD]
+_WRITTEN_MAX = 240  # the most characters in a call's key
+_DEFINITIONS_MAX = 256  # whose fingerprints a process retains for arguments
+_UNKNOWN: tuple[str | None, Bindings | None] = None, None
+_MISSING: Any = missing()
+
+
+@stably_named
+class _Place:
+    """The cache of one function, opened on demand."""
+
+    def __init__(self, name: str, cluster: str | None, settings: CacheSettings) -> None:
+        self.name, self.cluster, self.settings = name, cluster, settings
+        self.cache: Cache[str, Any] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Place, (self.name, self.cluster, self.settings)
+
+    def open(self) -> Cache[str, Any]:
+        if self.cache is None or self.cache._handle.closed:
+            self.cache = open_cache(self._find_cluster()._handle, self.name, self.settings)
+        return self.cache
+
+    def _find_cluster(self) -> ClusterLike:
+        """Attach to a named cluster that this process has not opened, as a worker must."""
+        try:
+            return attached.only(self.cluster, f"memoize({self.name!r})")
+        except UsageError:
+            if self.cluster is None:
+                raise
+        try:
+            return attached.keep(attached.reattach(self.cluster))
+        except ClusterNotFoundError as error:
+            raise UsageError(
+                f"memoize({self.name!r}) cannot use cluster {self.cluster!r}: it is not running "
+                f"on this host; call dsm.open({self.cluster!r}) first"
+            ) from error
+
+
+class _ByClosure(ByValue):
+    """Gives functions equal pickles if they have the same names, closures and defaults."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.seen: list[FunctionType] = []
+
+    def persistent_id(self, value: Any) -> Any:
+        if isinstance(value, ModuleType):
+            return value.__name__
+        if isinstance(value, _LOCKS):  # results do not depend on which object it is
+            return "lock"
+        if not isinstance(value, FunctionType):
+            return super().persistent_id(value)
+        if value.__globals__.get("__name__") == __name__:  # it is memoized itself
+            return (vars(value).get("__wrapped__"),)
+        if value in self.seen:
+            return self.seen.index(value)
+        self.seen.append(value)
+        bound = [value.__defaults__, value.__kwdefaults__]
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # an empty cell
+                bound.append(cell.cell_contents)
+        return self.describe(value, bound)
+
+    def describe(self, function: FunctionType, bound: list[Any]) -> Any:
+        code = summarize(function.__code__).digest if function.__name__ == "<lambda>" else None
+        return name_definition(function), code, bound
+
+
+class _ByOwnCode(_ByClosure):
+    """Gives the variant in the stored keys of releases before 0.9.0, so it must never change."""
+
+    def persistent_id(self, value: Any) -> Any:
+        if isinstance(value, CodeType):
+            return value.co_code, value.co_consts, value.co_names
+        return super().persistent_id(value)
+
+    def identify(self, definition: Any) -> None:
+        return None
+
+    def describe(self, function: FunctionType, bound: list[Any]) -> Any:
+        return name_definition(function), [function.__code__, *bound]
+
+
+def _key(
+    prefix: str,
+    arguments: tuple[Any, ...],
+    named: dict[str, Any],
+    definitions: dict[Any, None] | None = None,
+) -> str:
+    """Return the call as one would write it, with a digest for unusual or long arguments."""
+    if simple := call_key(prefix, arguments, named):
+        return simple
+    for one in (*arguments, *named.values()) if named else arguments:
+        if type(one) not in _PLAIN:
+            break
+    else:
+        try:
+            text = f"{prefix}{arguments}{sorted(named.items()) if named else ''}"
+            if len(text) <= _WRITTEN_MAX:
+                return text
+        except ValueError:  # an int with too many digits to format
+            pass
+    try:
+        call = arguments, sorted(named.items())
+        return f"{prefix}(#{digest_value(call, {} if definitions is None else definitions)})"
+    except Exception as error:
+        raise KeyTypeError(
+            f"cannot memoize a call of {prefix.partition('@')[0]}: its arguments must be picklable "
+            "to be compared; pass key= to leave out the others"
+        ) from error
+
+
+def _identity(function: Callable[..., Any], variant: str) -> str:
+    """Return the start of a function's keys."""
+    return f"{name_definition(function)}@{variant}"
+
+
+def _watch(*fingerprints: Fingerprint) -> Bindings:
+    functions = tuple(it for code in fingerprints for it in code.functions)
+    bindings = Bindings({}, {}, None, functions)
+    for owner, values in (it for code in fingerprints for it in code.bindings.values()):
+        expected = {name: _MISSING if it is ABSENT else it for name, it in values.items()}
+        bindings = Bindings(owner, expected, bindings)
+    return bindings
+
+
+def _read_parameters(function: Callable[..., Any]) -> Parameters:
+    """Return how to bind a call.
+
+    A decorator may add arguments of its own, so the defaults of the function below it do not apply.
+    """
+    try:
+        signature = inspect.signature(function, follow_wrapped=type(function) is CACHED)
+        is_certain = [it.kind for it in signature.parameters.values()] != _FORWARDING
+        parameters = (signature if is_certain else inspect.signature(function)).parameters.values()
+    except (TypeError, ValueError):  # some built-in functions have none
+        return Parameters((), 0, 0, (), ())
+    named = [it for it in parameters if it.kind not in _FORWARDING]
+    defaults = [
+        _MISSING if it.default is it.empty or not is_certain else it.default for it in named
+    ]
+    return Parameters(
+        tuple(it.name for it in named),
+        sum(it.kind is it.POSITIONAL_ONLY for it in named),
+        sum(it.kind is not it.KEYWORD_ONLY for it in named),
+        tuple(defaults),
+        tuple(repr(it) if _is_literal(it) else None for it in defaults),
+    )
+
+
+def _is_literal(value: Any) -> bool:
+    return all(map(_is_literal, value)) if type(value) is tuple else type(value) in _PLAIN
+
+
+class _Keys:
+    """Computes the keys of a function in one cache, for as long as the bindings are current.
+
+    Any thread may use it. A race only repeats work.
+    """
+
+    def __init__(self, subject: _Subject, cache: Cache[str, Any]) -> None:
+        self._subject, self.cache = subject, cache
+        self.parameters = _read_parameters(subject.function)
+        has_code = subject.version is None
+        code = Fingerprint(subject.function, subject.key) if has_code else Fingerprint()
+        self.bindings = _watch(code)
+        variant = self._create_variant(subject.version, has_code and code.digest)
+        recorded = self._record(variant, partial(subject.find_earlier_variant, code))
+        self.prefix = recorded or _identity(subject.function, variant)
+        self.is_recorded = recorded is not None
+        self.is_bound = False  # whether the native path uses these keys
+        # With the functions and classes among the arguments: the prefix, and their bindings.
+        self._extended: dict[tuple[Any, ...], tuple[str | None, Bindings | None]] = {}
+
+    def _create_variant(self, *parts: object) -> str:
+        return digest_value(ascii((self._subject.closure, *parts)), {})
+
+    def _record(self, variant: str, *find_earlier: Callable[[], str | None]) -> str | None:
+        """Return the start of a variant's keys, or None if the store is full."""
+        function = self._subject.function
+        recorded = record_variant(self.cache, name_definition(function), variant, *find_earlier)
+        return recorded and _identity(function, recorded)
+
+    def find(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> str | None:
+        """Return the key of a call, or None if the cluster has no space to record its variant."""
+        definitions: dict[Any, None] = {}
+        key = self._describe(arguments, named, definitions)
+        if not definitions or self._subject.version is not None:
+            return key if self.is_recorded else None
+        prefix, bindings = self._extended.get(found := tuple(definitions), _UNKNOWN)
+        if bindings is None or not bindings.are_current():
+            prefix = self._extend(found)
+        return prefix and prefix + key[len(prefix) :]
+
+    def _describe(
+        self, arguments: tuple[Any, ...], named: dict[str, Any], definitions: dict[Any, None]
+    ) -> str:
+        if (key := self._subject.key) is not None:
+            return _key(f"{self.prefix}:", (key(*arguments, **named),), {}, definitions)
+        arguments, named = self.parameters.normalize(arguments, named)
+        return _key(self.prefix, arguments, named, definitions)
+
+    def _extend(self, definitions: tuple[Any, ...]) -> str | None:
+        package = str(self._subject.function.__module__).partition(".")[0]
+        codes = [Fingerprint(it, package=package) for it in definitions]
+        prefix = self._record(self._create_variant(self.prefix, sorted(it.digest for it in codes)))
+        if prefix is None:
+            return None
+        if len(self._extended) >= _DEFINITIONS_MAX:
+            self._extended.clear()
+        self._extended[definitions] = prefix, _watch(*codes)
+        return prefix
+
+    def list_all(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> list[str]:
+        """Return the keys of a call under every variant."""
+        name, length = self.prefix.rpartition("@")[0], len(self.prefix)
+        call = self._describe(arguments, named, {})[length:]
+        if (variants := list_variants(self.cache, name)) is not None:
+            return [f"{name}@{variant}{call}" for variant in variants]
+        return [key for key in self.cache._stored_keys(f"{name}@") if key[length:] == call]
+
+
+class _Subject:
+    """A memoized function with its settings. Saved tasks hold its attributes, except `keys`."""
+
+    keys: _Keys | None = None
+
+    def __init__(
+        self, function: Callable[..., Any], key: Callable[..., Any] | None, version: str | None
+    ) -> None:
+        self.function, self.key, self.version = function, key, version
+        self.unique, self.closure = urandom(16).hex(), ""
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "keys"}
+
+    def get_keys(self, cache: Cache[str, Any]) -> _Keys:
+        """Return the keys for the code that a call would run now."""
+        keys = self.keys
+        if keys and keys.cache is cache and keys.is_recorded and keys.bindings.are_current():
+            return keys
+        # This waits for the first call, because the closure may be set after the `def`.
+        self.closure = self.closure or self._digest(_ByClosure) or self.unique
+        keys = self.keys = _Keys(self, cache)
+        return keys
+
+    def find_earlier_variant(self, code: Fingerprint) -> str | None:
+        """Return the variant of earlier releases, if it covers all that the fingerprint does."""
+        if self.version is not None or not code.covers_only(self.function):
+            return None
+        with contextlib.suppress(TypeError):  # some built-in functions have no signature
+            parameters = inspect.getfullargspec(self.function)
+            if parameters.varargs and parameters.kwonlyargs:  # their places in a key have changed
+                return None
+        return self._digest(_ByOwnCode)
+
+    def _digest(self, by: type[_ByClosure]) -> str | None:
+        """Functions of one `def` differ in their closures and defaults, and methods in objects."""
+        plain = inspect.unwrap(
+            self.function, stop=lambda it: inspect.isfunction(it) or inspect.ismethod(it)
+        )
+        try:
+            return digest_value(plain, {}, by)
+        except Exception:  # so only the copies of this function share its results
+            return None
+
+
+class Memoized(Protocol[P, R_co]):
+    """A memoized function. At run time it is an ordinary function with these attributes."""
+
+    __name__: str
+    __qualname__: str
+
+    if TYPE_CHECKING:  # `inspect.getsource` would follow the property
+
+        @property
+        def __wrapped__(self) -> Callable[P, R_co]: ...
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Return the cached result, or compute it."""
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Memoized[P, R_co]: ...
+    @overload
+    def __get__(self, instance: object, owner: type | None = None, /) -> Memoized[..., R_co]: ...
+
+    def cache_info(self) -> CacheInfo:
+        """Return this function's hits and misses in this process, and the size of the cache."""
+
+    def cache_clear(self) -> None:
+        """Drop all results of this function in all processes, and reset this process's counts."""
+
+    def cache_invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Drop the result for these arguments in all processes, whatever code has computed it."""
+
+
+class Decorator(Protocol):
+    """The result of `memoize(...)`."""
+
+    def __call__(self, function: Callable[P, R], /) -> Memoized[P, R]:
+        """Memoize the function."""
+
+
+def memoize(
+    name: str,
+    *,
+    ttl: Duration | None = None,
+    fresh: Duration | None = None,
+    maxsize: Count | None = None,
+    max_bytes: Size | None = None,
+    live: bool = False,
+    key: Callable[..., Any] | None = None,
+    version: str | None = None,
+    cluster: str | ClusterLike | None = None,
+) -> Decorator:
+    """Return a decorator that runs a function once per arguments, across all processes.
+
+    ::
+
+        @dsm.memoize("prices", ttl=300)
+        def prices(day): ...
+
+    It works on `async def` too. Errors are raised and not cached. Strings, bytes and numbers are
+    compared by value, and other arguments by their pickle. A result belongs to the code that has
+    computed it: the function, and the program's functions, classes and constants that it uses.
+
+    The decorated function has `cache_info()`, `cache_clear()` and `__wrapped__`, as with
+    `functools.lru_cache`. Its `cache_invalidate(*args, **kwargs)` drops one result.
+
+    Args:
+        name: The name of the cache. Functions may share a cache and its bound.
+        ttl: Seconds until a result expires. Defaults to never.
+        fresh: Seconds after which one caller recomputes a result while the others get the old one.
+        maxsize: The most results that the cache holds.
+        max_bytes: The most bytes that the cache holds, as a number or a string such as "256M".
+        live: Whether each process returns the same object until the result changes.
+        key: Called with the function's arguments. Its result identifies the call in their place,
+            so it can leave out arguments such as a connection.
+        version: A string that stands for the code. Results then outlast every edit, until you
+            change the string.
+        cluster: The cluster or its name. A process that has not opened it, such as a spawned
+            worker, attaches at the first call. Defaults to the only open cluster.
+
+    Raises:
+        UsageError: If a setting is invalid, or the function is a lambda or has no name.
+    """
+    if not isinstance(name, str):
+        raise UsageError(f'write @memoize("name of a cache"), not memoize({name!r})')
+    if key is not None and not callable(key):
+        raise UsageError(f"key must be a function of the memoized arguments, not {key!r}")
+    if version is not None and not isinstance(version, str):
+        raise ArgumentTypeError(f"version must be a str or None, not {version!r}")
+    settings: dict[str, Any] = {"maxsize": maxsize, "max_bytes": max_bytes, "live": live}
+    place = (
+        check_cache_name(name),
+        None if cluster is None else check_name(cluster),
+        CacheSettings(**settings).validated(),
+    )
+    optional_seconds("ttl", ttl)
+    optional_seconds("fresh", fresh)
+    return lambda function: _memoized(function, _Place(*place), ttl, fresh, key, version)
+
+
+def _memoized(
+    function: Callable[..., Any],
+    place: _Place,
+    ttl: Duration | None,
+    fresh: Duration | None,
+    key_function: Callable[..., Any] | None,
+    version: str | None,
+) -> Any:
+    if getattr(function, "__qualname__", "<lambda>").endswith("<lambda>"):
+        raise UsageError(
+            f"cannot memoize {function!r}: processes identify a function by its module and name; "
+            "define it with `def`"
+        )
+    calls, subject = Calls(), _Subject(function, key_function, version and str.__str__(version))
+    call_natively = calls.call
+
+    def called(*arguments: Any, **named: Any) -> Any:
+        if (found := call_natively(arguments, named)) is not _MISSING:
+            return found
+        keys = subject.get_keys(cache := place.open())
+        if not keys.is_bound and key_function is None and keys.is_recorded:
+            calls.bind(cache, keys.prefix, function, ttl, fresh, keys.parameters, keys.bindings)
+            keys.is_bound = True
+        if (key := keys.find(arguments, named)) is None:
+            return function(*arguments, **named)
+        return cache._get_or_call(key, function, arguments, named, ttl, fresh)
+
+    async def awaited(*arguments: Any, **named: Any) -> Any:
+        if (key := subject.get_keys(cache := place.open()).find(arguments, named)) is None:
+            return await function(*arguments, **named)
+        found = cache._cached(key)
+        if found is _MISSING:
+            call = partial(function, *arguments, **named)
+            found = await obtain_async(Request(cache, key, ttl, fresh), call)
+        return found
+
+    def cache_info() -> CacheInfo:
+        return place.open().cache_info()
+
+    def cache_clear() -> None:
+        cache = place.open()
+        cache._reset_counts()
+        cache.invalidate(*cache._stored_keys(_identity(function, "")))
+
+    def cache_invalidate(*arguments: Any, **named: Any) -> None:
+        cache = place.open()
+        cache.invalidate(*subject.get_keys(cache).list_all(arguments, named))
+
+    wrapper = functools.wraps(function)(
+        awaited if inspect.iscoroutinefunction(function) else called
+    )
+    for method in (cache_info, cache_clear, cache_invalidate):
+        method.__doc__ = getattr(Memoized, method.__name__).__doc__
+        setattr(wrapper, method.__name__, method)
+    return wrapper

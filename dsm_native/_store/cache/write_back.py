@@ -1,0 +1,283 @@
+"""Write-back: a put returns at once, and the backing store gets it within about `flush_delay`.
+
+A put sets the entry's dirty flag in the same atomic step as its value. Every process that uses the
+cache checks for dirty entries. The one that holds the saving lock saves them, and clears each flag
+if the entry has not changed meanwhile. The backing store therefore sees one write of a key at a
+time, with the latest value, and after a kill perhaps the same value twice. A refused value is
+retried with pauses that grow up to a limit.
+
+A dirty entry expires like any other, but stays until it is saved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import weakref
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.per_process import HandleSlot
+from dsm_native._native import hooks
+from dsm_native._native import steady_time as time
+from dsm_native._native.caches.cache import Entry
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
+from dsm_native._native.parsing import Duration, optional_timeout
+from dsm_native._native.upstream import call_before_thread_pools_stop
+from dsm_native._store import attached
+from dsm_native._store.cache.cache import Cache
+from dsm_native._store.cache.contents import FAILURES
+from dsm_native._store.cache.draining import FLUSH_S, REFUSALS, serve_request
+from dsm_native._store.cache.maintenance import PAUSE_S
+from dsm_native._store.cache.settings import CacheSettings
+from dsm_native._store.cache.storage import NO_VALUE, Storage
+from dsm_native._store.cache.waiting import run_locked
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._store.regions.region import Key, Value
+from dsm_native._store.sync.locks import Lock
+from dsm_native.exceptions import (
+    DSMError,
+    KeyNotFoundError,
+    LockTimeoutError,
+    StoreFullError,
+    UsageError,
+    VersionConflictError,
+)
+from dsm_native.nodes.lifetimes import ensure_guard
+
+if TYPE_CHECKING:
+    from subprocess import Popen
+
+ATTEMPTS = 6  # failures after which a key is parked and its pauses stop growing
+BATCH = 200
+# Writers help to save if more entries than this are dirty and the oldest is overdue by LAG_MAX_S.
+BACKLOG_MAX = 10_000
+LAG_MAX_S = 5.0
+_standbys: HandleSlot[Popen[bytes]] = HandleSlot()  # by the cache's name
+
+
+class Failure(NamedTuple):
+    """The failed saves of one version of a key. It is stored as a plain tuple."""
+
+    version: int = 0
+    attempts: int = 0
+    error: str = "not saved yet"
+
+
+class WriteBackCache(Cache[Key, Value]):
+    """A `Cache` that was opened with `write="back"`."""
+
+    def __init__(
+        self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
+    ) -> None:
+        self._failures = cached_region(handle, FAILURES + name)
+        self._saving = Lock(handle, FAILURES + name, False)
+        self._writes_back = True
+        self._opener_pid = os.getpid()
+        super().__init__(handle, name, settings, storage)
+        self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
+        _caches[id(self)] = self
+        if storage._private:  # that store ends with this process, so no other could save to it
+            return
+        header.mark_held(handle.descriptor)
+        if header.has_owner(handle.descriptor):
+            ensure_guard(handle, starts=True)  # it ends the cluster if the owner is killed
+        if handle.owner and not handle.detached:
+            self._ensure_standby()
+
+    def _maintenance_pause(self) -> float:
+        return min(PAUSE_S, self._settings.flush_delay / 4)
+
+    def _start(self) -> None:
+        self._storage.prepare()
+        super()._start()
+
+    def changing(self, *_keys: Key) -> NoReturn:
+        """Raise UsageError. Only the cache itself may change its backing store."""
+        raise UsageError(
+            f"cache {self.name!r} writes back, so changing() cannot guard its backing store; "
+            f"make the change through the cache"
+        )
+
+    # ---- saving ---------------------------------------------------------------------------------
+
+    def parked(self) -> dict[Key, str]:
+        """Return the keys that the backing store has refused repeatedly. See `Cache.parked`."""
+        if not len(self._failures):  # iterating scans the tables that all regions share
+            return {}
+        failures = {key: self._failure(key, self._entry(key)) for key in self._failures}
+        return {key: found.error for key, found in failures.items() if found.attempts >= ATTEMPTS}
+
+    def flush(self, timeout: Duration | None = None) -> dict[Key, str]:
+        """Save all dirty entries now. See `Cache.flush`."""
+        timeout = optional_timeout(timeout)
+        end = time.monotonic() + (math.inf if timeout is None else timeout)
+        run_locked(self._saving, timeout, lambda: self._save(self._dirty_tickets(), end))
+        unsaved = self._keys_of(self._dirty_tickets())
+        return {key: self._failure(key, self._entry(key)).error for key in unsaved}
+
+    def _flush_in_background(self, timeout: float) -> None:
+        def save() -> None:
+            with self._maintenance.guard:
+                self._save(self._dirty_tickets(), time.monotonic() + timeout)
+
+        run_locked(self._saving, timeout, save)
+
+    def _save_due(self) -> None:
+        def save() -> None:
+            tickets = self._dirty_tickets(self._settings.flush_delay)
+            for first in range(0, len(tickets), BATCH):
+                with self._maintenance.guard:
+                    self._save(tickets[first : first + BATCH])
+
+        serve_request(self._handle, self.name, self._flush_in_background)
+        if self._dirty_tickets(self._settings.flush_delay, 1):
+            run_locked(self._saving, 0, save)
+
+    def _save_expired(self, key: Any) -> None:
+        def save() -> None:
+            if (entry := self._entry(key)).dirty:
+                try:
+                    self._storage.save({key: entry.value})
+                except Exception as error:
+                    self._record_failure(key, entry, error)
+                    raise
+                self._record_success(key, entry)
+
+        end = time.monotonic() + self._handle.lock_timeout
+        while (found := self._entry(key)).dirty and self._has_expired(found):
+            if run_locked(self._saving, SLICE_S, save):
+                return
+            if time.monotonic() >= end:
+                raise LockTimeoutError(
+                    f"cannot save the expired value of {key!r} of cache {self.name!r}: "
+                    f"{self._saving.holder} has been saving for {self._handle.lock_timeout:g} s. "
+                    "Nothing was changed; check the backing store"
+                )
+
+    def _save_backlog(self, timeout: float | None, store_is_full: bool) -> None:
+        """Slow a writer down to the pace of the backing store."""
+        if store_is_full or self._dirty_count() > BACKLOG_MAX:
+            limit = self._handle.lock_timeout if timeout is None else timeout
+            most = None if store_is_full else BATCH
+            run_locked(self._saving, limit, lambda: self._save(self._dirty_tickets(0, most)))
+
+    def _keys_of(self, tickets: list[int]) -> list[Any]:
+        return [key for key in map(self._dirty_key, tickets) if key is not NO_VALUE]
+
+    def _failure(self, key: Any, entry: Entry) -> Failure:
+        failure = Failure(*self._failures.get(key, ()))
+        return failure if entry.dirty and failure.version == entry.version else Failure()
+
+    def _save(self, tickets: list[int], end: float = math.inf) -> None:
+        """Save entries with the saving lock held, and start no batch after `end`."""
+        for first in range(0, len(tickets), BATCH):
+            if time.monotonic() < end:
+                self._save_batch(self._keys_of(tickets[first : first + BATCH]), end)
+        self._trim()
+
+    def _save_batch(self, keys: list[Any], end: float) -> None:
+        """Retry a failed batch key by key, so that one bad value does not hold up the others."""
+        entries = {key: entry for key in keys if (entry := self._entry(key)).dirty}
+        try:
+            self._storage.save({key: entry.value for key, entry in entries.items()})
+        except Exception as error:
+            for key, entry in entries.items():
+                if len(entries) == 1:
+                    self._record_failure(key, entry, error)
+                elif time.monotonic() < end:
+                    self._save_batch([key], end)
+            return
+        for key, entry in entries.items():
+            self._record_success(key, entry)
+
+    def _record_success(self, key: Any, entry: Entry) -> None:
+        try:
+            try:
+                self._mark_saved(key, entry)
+            except StoreFullError:  # no space for the clean entry; the backing store has the value
+                self._drop(key, entry.version)
+        except (VersionConflictError, KeyNotFoundError):
+            self._postpone(key, None, 0)  # it changed meanwhile, and is no longer the oldest change
+        if key in self._failures:
+            del self._failures[key]
+
+    def _record_failure(self, key: Any, entry: Entry, error: Exception) -> None:
+        attempts = self._failure(key, entry).attempts
+        failure = Failure(entry.version, attempts + 1, f"{type(error).__name__}: {error}")
+        pause = self._settings.flush_delay * 2 ** min(attempts, ATTEMPTS)
+        with contextlib.suppress(VersionConflictError, StoreFullError):
+            self._postpone(key, entry.version, pause)
+            self._failures[key] = tuple(failure)
+
+    # ---- process exit ----------------------------------------------------------------------------
+
+    def _ensure_standby(self) -> None:
+        """Start a process that saves if the cluster's owner is killed.
+
+        Without one, the unsaved values hold the cluster until a process opens the cache.
+        """
+        if _standbys.peek(self._handle, self.name) or isinstance(self._settings.store, dict):
+            return
+        start_standby = hooks.resolve("start_standby")
+        with contextlib.suppress(Exception):  # from pickling the user's objects, or from the kernel
+            standby = start_standby(self._handle, self.name, self._settings._asdict())
+            _standbys.set(self._handle, standby, self.name)
+
+    def _suspend(self) -> None:
+        """Stop saving until this process uses the cache again, unless entries are dirty."""
+        if not self._dirty_count():
+            self._maintenance.suspend()
+
+    def _leave_saving_to_others(self) -> None:
+        """Skip the last save if the cache is not in use here, as a forked child does."""
+        self._maintenance.pid = 0
+
+    def _close(self) -> None:
+        super()._close()
+        try:
+            self._save_last()
+        finally:
+            standby = _standbys.pop(self._handle, self.name)
+            if standby is not None and self._handle.owner and self._maintenance.pid == os.getpid():
+                standby.kill()
+                standby.wait()
+
+    def _must_save_last(self) -> bool:
+        """A child that has only inherited the cache leaves its parent's backing store alone."""
+        inherited = self._idle and self._maintenance.pid != os.getpid()
+        return not inherited and not self._handle.closed and bool(self._dirty_count())
+
+    def _save_last(self) -> None:
+        """Flush, and record a refusal by the backing store. The cluster reports it."""
+        REFUSALS.pop(self._handle, self.name)
+        if self._must_save_last():
+            unsaved = self.flush(FLUSH_S)
+            if os.getppid() == self._opener_pid:  # the parent has the cache too, and retries
+                return
+            for key, problem in unsaved.items():
+                if problem != Failure().error:  # or another process has just written it
+                    REFUSALS.set(self._handle, f"{key!r}: {problem}", self.name)
+                    break
+
+
+_caches: weakref.WeakValueDictionary[int, WriteBackCache[Any, Any]] = weakref.WeakValueDictionary()
+
+
+def _save_before_exit() -> None:
+    """Save while a backing store can still use threads. Closing retries and reports failures."""
+    for reference in _caches.valuerefs():
+        with contextlib.suppress(DSMError):
+            if (cache := reference()) is not None and cache._must_save_last():
+                cache.flush(FLUSH_S)
+
+
+def _save_if_closing_last() -> None:
+    if os.getpid() in attached.closing_last:  # the logs of a backing store are still open
+        _save_before_exit()
+
+
+call_before_thread_pools_stop(_save_before_exit)
+attached.before_child_closes.append(_save_if_closing_last)
