@@ -123,6 +123,12 @@ if TYPE_CHECKING:
     from dsm_native._store.sync.channels import Channel
     from dsm_native._store.sync.locks import Condition, Event, Holder, Lock, Semaphore
     from dsm_native._store.sync.queues import Delivery, Queue
+    from dsm_native._tasks.residents.actor_calls import ActorFuture as ActorFuture
+    from dsm_native._tasks.residents.actors import Actor as Actor
+    from dsm_native._tasks.residents.detached import DetachedExecutor as DetachedExecutor
+    from dsm_native._tasks.residents.detached import DetachedFuture as DetachedFuture
+    from dsm_native._tasks.scheduling.executor import ClusterExecutor as ClusterExecutor
+    from dsm_native._tasks.scheduling.future import TaskFuture as TaskFuture
     from dsm_native._values.arrays.anonymous import share
     from dsm_native._values.arrays.anonymous import zeros as zeros
     from dsm_native._values.arrays.geometry import Tile
@@ -149,12 +155,6 @@ if TYPE_CHECKING:
     )
     from dsm_native.managed.manager import Manager
     from dsm_native.pools.pool import Pool
-    from dsm_native.residents.actor_calls import ActorFuture as ActorFuture
-    from dsm_native.residents.actors import Actor as Actor
-    from dsm_native.residents.detached import DetachedExecutor as DetachedExecutor
-    from dsm_native.residents.detached import DetachedFuture as DetachedFuture
-    from dsm_native.tasks.executor import ClusterExecutor as ClusterExecutor
-    from dsm_native.tasks.future import TaskFuture as TaskFuture
 
 __version__ = "0.8.0"
 
@@ -325,28 +325,28 @@ _EXPORTS = (
     ("_store.regions.replicated", False, "AntiEntropyReport Lag ReplicatedRegion Sibling"),
     ("_store.regions.sessions", False, "Session"),
     ("_store.regions.trace", False, "TracedMessage"),
-    ("residents.actor_calls", False, "ActorFuture"),
-    ("residents.actors", False, "Actor"),
-    ("residents.detached", False, "DetachedExecutor DetachedFuture"),
+    ("_tasks.residents.actor_calls", False, "ActorFuture"),
+    ("_tasks.residents.actors", False, "Actor"),
+    ("_tasks.residents.detached", False, "DetachedExecutor DetachedFuture"),
     ("_store.sync.atomics", False, "AtomicArray Counter"),
     ("_store.sync.barriers", False, "Barrier"),
     ("_store.sync.channels", False, "Channel"),
     ("_store.sync.locks", False, "Condition Event Holder Lock"),
     ("_store.sync.locks", False, "Semaphore"),
     ("_store.sync.queues", False, "Delivery Queue"),
-    ("tasks.executor", False, "ClusterExecutor"),
-    ("tasks.future", False, "TaskFuture"),
+    ("_tasks.scheduling.executor", False, "ClusterExecutor"),
+    ("_tasks.scheduling.future", False, "TaskFuture"),
     ("", False, "mp scale stores"),
 )
 
 _hooks.register("attach", lambda: _import("cluster.cluster").attach)
-_hooks.register("publish_main_names", lambda: _import("shipping.definitions").publish)
+_hooks.register("publish_main_names", lambda: _import("_tasks.shipping.definitions").publish)
 _hooks.register("frozen_images", lambda: _import("_values.frozen.images"))
 _hooks.register("frozen_pickles", lambda: _import("_values.frozen.unpickling"))
 _hooks.register("sessions", lambda: _import("_store.regions.sessions"))
 _hooks.register("start_standby", lambda: _import("cluster.standby").start_standby)
 _hooks.register("saved caches", lambda: _import("_store.cache.restoring"))
-_hooks.register("saved tasks", lambda: _import("residents.restoring"))
+_hooks.register("saved tasks", lambda: _import("_tasks.residents.restoring"))
 _hooks.register("open", lambda: _import("cluster.opening").open)
 _hooks.register("manager", lambda: _import("mp").Manager)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)

@@ -27,19 +27,19 @@ HOMES = {
     "managed.values": "ArrayProxy NamespaceProxy ValueProxy _same_array",
     "pools.pool": "_same_pool",
     "_store.regions.sessions": "_reattach_session",
-    "residents.actors": "_reattach_actor",
-    "shipping.deferred": "_create_forward_ref _return_argument",
-    "shipping.libraries": "_find_method _rebuild_tqdm_lock",
-    "shipping.namespaces": "_afresh function_among",
-    "shipping.pickling": "_cached _dispatching _property _set_up _set_up_enum _unpickled",
-    "shipping.symbols": (
+    "_tasks.residents.actors": "_reattach_actor",
+    "_tasks.shipping.deferred": "_create_forward_ref _return_argument",
+    "_tasks.shipping.libraries": "_find_method _rebuild_tqdm_lock",
+    "_tasks.shipping.namespaces": "_afresh function_among",
+    "_tasks.shipping.pickling": "_cached _dispatching _property _set_up _set_up_enum _unpickled",
+    "_tasks.shipping.symbols": (
         "_call_in_module _create_alias _create_bounded_parameter _fill_cell _resolve"
     ),
-    "shipping.text_files": "_receive_copy",
-    "tasks.broadcasts": "load_local",
-    "tasks.executor": "_reattach_object",
+    "_tasks.shipping.text_files": "_receive_copy",
+    "_tasks.scheduling.broadcasts": "load_local",
+    "_tasks.scheduling.executor": "_reattach_object",
     "_base.memory_limit": "MemoryLimit",
-    "tasks.outcomes": "_rebuild_exception",
+    "_tasks.scheduling.outcomes": "_rebuild_exception",
     "_base.task_settings": "TaskSettings",
 }
 

@@ -45,15 +45,15 @@ from dsm_native._native.tasks.payload import address
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults
 from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native._store.attached import default_candidates, only, own, reattach
+from dsm_native._tasks.scheduling.executor import ClusterExecutor, submitter_of
+from dsm_native._tasks.scheduling.maps import MapFuture, submit_group
+from dsm_native._tasks.scheduling.submitter import Submitter
+from dsm_native._tasks.shipping.mapped import reduce_array
+from dsm_native._tasks.shipping.namespaces import name_of
+from dsm_native._tasks.shipping.pickling import Pickled, pickled
+from dsm_native._tasks.shipping.sharing import share_mutable_object
 from dsm_native._values.arrays.shared_views import refer
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.shipping.mapped import reduce_array
-from dsm_native.shipping.namespaces import name_of
-from dsm_native.shipping.pickling import Pickled, pickled
-from dsm_native.shipping.sharing import share_mutable_object
-from dsm_native.tasks.executor import ClusterExecutor, submitter_of
-from dsm_native.tasks.maps import MapFuture, submit_group
-from dsm_native.tasks.submitter import Submitter
 
 OPENMP, BLAS = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"
 DEFAULT_MEMMAPPING = (1 << 20, "r")  # joblib's default max_nbytes and mmap_mode

@@ -7,7 +7,7 @@ _worker/ has the rest.
 
 DESCRIPTOR is a socket to the owner. In a cluster without an owner (csrc/node/spawner.h) it is -1,
 except for the first node, where it holds the file lock that prevents a second start. With the
-prefix "deputy:", it is a socket to the node whose deputy this process is (tasks/deputies.py).
+prefix "deputy:", it is a socket to the node whose deputy this process is (_tasks/scheduling/deputies.py).
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from dsm_native._native import open_items
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.replication.custom import drive_custom
 from dsm_native._store.attached import set_current
+from dsm_native._tasks.nodes import releases, subprocesses
+from dsm_native._tasks.nodes.capture import is_captured
+from dsm_native._tasks.nodes.lifetimes import RECOVER_FROM, RECOVERY_SOURCE, note_command
+from dsm_native._tasks.nodes.stopping import may_start
+from dsm_native._tasks.shipping import definitions
 from dsm_native._worker.exit import DeputyExit, NodeExit
 from dsm_native._worker.runner import TaskRunner
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError, UsageError
-from dsm_native.nodes import releases, subprocesses
-from dsm_native.nodes.capture import is_captured
-from dsm_native.nodes.lifetimes import RECOVER_FROM, RECOVERY_SOURCE, note_command
-from dsm_native.nodes.stopping import may_start
-from dsm_native.shipping import definitions
 
 
 def _let_go_of_file_lock(descriptor: int) -> int:
@@ -65,7 +65,7 @@ def _find_protocol(handle: Handle, number: int) -> Any:
 
 def _serve_as_deputy(name: str, node: int, descriptor: int) -> None:
     """Run the tasks that a node sends over the socket, until it closes that."""
-    from dsm_native.tasks.deputies import Link, serve
+    from dsm_native._tasks.scheduling.deputies import Link, serve
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     memory_limit.drop_inherited_ceiling()

@@ -23,7 +23,7 @@ import psutil
 
 from dsm_native._base import stale_segments
 from dsm_native._native.waiting import pidfd_open, process_alive
-from dsm_native.nodes.status import identify_process
+from dsm_native._tasks.nodes.status import identify_process
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent

@@ -64,11 +64,11 @@ def test_modules_of_a_patched_sys_modules_are_not_loaded_twice():
 with mock.patch.dict(sys.modules, billing=mock.Mock()):
     use_cluster()
     use_pools()
-    first = sys.modules["dsm_native.tasks.executor"]
-assert "dsm_native.tasks.executor" not in sys.modules
+    first = sys.modules["dsm_native._tasks.scheduling.executor"]
+assert "dsm_native._tasks.scheduling.executor" not in sys.modules
 use_pools()
 use_cluster()
-assert sys.modules["dsm_native.tasks.executor"] is first and "billing" not in sys.modules
+assert sys.modules["dsm_native._tasks.scheduling.executor"] is first and "billing" not in sys.modules
 """)
 
 

@@ -21,7 +21,7 @@
 #include "os_linux_file.h"
 
 #define CLOSED_ONE_BY_ONE_MAX 65536u       /* the limit can be a billion */
-#define BACKGROUND_MARK (0x64736ull << 44) /* dsm_native/nodes/process_tags.py */
+#define BACKGROUND_MARK (0x64736ull << 44) /* dsm_native/_tasks/nodes/process_tags.py */
 
 bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal) {
   static const int numbers[] = {[DSM_OS_SIGNAL_KILL] = SIGKILL,

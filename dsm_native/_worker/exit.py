@@ -35,16 +35,16 @@ from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks.worker_endpoint import flush_c_output
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._store import attached
+from dsm_native._tasks.nodes import open_files, output, subprocesses
+from dsm_native._tasks.nodes.open_files import get_descriptor, is_wrapped
+from dsm_native._tasks.scheduling.nesting import end_at_once
 from dsm_native._worker import objects
 from dsm_native.cluster.cluster import Cluster, _close_all
 from dsm_native.exceptions import ClosedError, DSMError
-from dsm_native.nodes import open_files, output, subprocesses
-from dsm_native.nodes.open_files import get_descriptor, is_wrapped
-from dsm_native.tasks.nesting import end_at_once
 
 if TYPE_CHECKING:
+    from dsm_native._tasks.residents.actor_process import ActorProcess
     from dsm_native._worker.runner import TaskRunner
-    from dsm_native.residents.actor_process import ActorProcess
 
 POLL_S = 0.005
 Step = Callable[[], object]
@@ -176,7 +176,7 @@ class Exit:
 
 
 class DeputyExit(Exit):
-    """The exit of a deputy, which its node requests and limits (tasks/deputies.py)."""
+    """The exit of a deputy, which its node requests and limits (_tasks/scheduling/deputies.py)."""
 
     def run(self) -> None:
         """Take the steps."""

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Container, Iterator
 from typing import NamedTuple
 
-from dsm_native.nodes.surroundings import Place, Surroundings, read_place
+from dsm_native._tasks.nodes.surroundings import Place, Surroundings, read_place
 
 
 class _Changes(NamedTuple):

@@ -20,8 +20,8 @@ from typing import Any
 
 from dsm_native._native.tasks.object_graph import select_instances
 from dsm_native._native.upstream import read_frames
-from dsm_native.nodes import open_files
-from dsm_native.shipping.namespaces import GIVEN, SENT, Globals, Namespaces, globals_of
+from dsm_native._tasks.nodes import open_files
+from dsm_native._tasks.shipping.namespaces import GIVEN, SENT, Globals, Namespaces, globals_of
 
 
 def _find_globals(found: list[Any]) -> list[Globals]:
@@ -78,7 +78,9 @@ def _free_globals(scopes: list[Globals]) -> None:
 def _close_wrapped(files: list[Any], scopes: list[Globals], archives: tuple[type, ...]) -> None:
     """Close the script's archives that write through a library, while that library still works."""
     if wrapped := [one for one in files if type(one) in archives and open_files.is_wrapped(one)]:
-        from dsm_native.shipping.sharing import list_within_at_exit  # most workers never need it
+        from dsm_native._tasks.shipping.sharing import (
+            list_within_at_exit,  # most workers never need it
+        )
 
         items = [item for names in scopes for item in names.copy().items()]
         values = [value for name, value in items if name != "__builtins__"]

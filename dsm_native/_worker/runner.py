@@ -23,23 +23,23 @@ from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._store.health.failures import DEATHS, MISSED, event_of
+from dsm_native._tasks.nodes import output, releases, stacks
+from dsm_native._tasks.nodes.preparation import NodeEnvironment, take_over
+from dsm_native._tasks.nodes.surroundings import Place, Surroundings, enter_place, read_place
+from dsm_native._tasks.scheduling import garbage, reuse
+from dsm_native._tasks.scheduling.initializers import repeat_initializer
+from dsm_native._tasks.scheduling.nesting import Subtasks
+from dsm_native._tasks.scheduling.outcomes import failure, shorten_failure
+from dsm_native._tasks.scheduling.payloads import CALLS, Payloads
+from dsm_native._tasks.scheduling.spill import SpillFile
+from dsm_native._tasks.shipping.namespaces import Namespaces
 from dsm_native._worker.exit import flush_output, list_write_back_caches
 from dsm_native._worker.initialized_places import InitializedPlaces
 from dsm_native.cluster.residents import Caretaker
 from dsm_native.exceptions import ClosedError, CodeMismatchError, CorruptError, DSMError
-from dsm_native.nodes import output, releases, stacks
-from dsm_native.nodes.preparation import NodeEnvironment, take_over
-from dsm_native.nodes.surroundings import Place, Surroundings, enter_place, read_place
-from dsm_native.shipping.namespaces import Namespaces
-from dsm_native.tasks import garbage, reuse
-from dsm_native.tasks.initializers import repeat_initializer
-from dsm_native.tasks.nesting import Subtasks
-from dsm_native.tasks.outcomes import failure, shorten_failure
-from dsm_native.tasks.payloads import CALLS, Payloads
-from dsm_native.tasks.spill import SpillFile
 
 if TYPE_CHECKING:
-    from dsm_native.tasks.deputies import Deputies
+    from dsm_native._tasks.scheduling.deputies import Deputies
 
 IDLE_SLICES = 20
 DECODED_MAX = 256  # surroundings
@@ -201,8 +201,8 @@ class TaskRunner:
         """Have a deputy run a claimed task, and forward its replies."""
         if not self._deputies:
             with importing:  # most nodes never need one
-                from dsm_native.residents.terminations import forget_deputy
-                from dsm_native.tasks.deputies import Deputies
+                from dsm_native._tasks.residents.terminations import forget_deputy
+                from dsm_native._tasks.scheduling.deputies import Deputies
 
             forget = functools.partial(forget_deputy, self.endpoint.handle)
             self._deputies.append(Deputies(self.endpoint, self.subtasks, forget))

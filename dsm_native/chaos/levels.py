@@ -19,6 +19,7 @@ from dsm_native._store.regions.consensus import PROTOCOLS
 from dsm_native._store.regions.kinds import open_region
 from dsm_native._store.regions.region import Region
 from dsm_native._store.regions.replicated import ReplicatedRegion
+from dsm_native._tasks.nodes.lifetimes import ensure_nodes
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -27,7 +28,6 @@ from dsm_native.exceptions import (
     UnreachableError,
     UsageError,
 )
-from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.testing import (
     Recorder,
     check_causal,

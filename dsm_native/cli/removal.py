@@ -44,7 +44,7 @@ def _find_name(text: str, names: Collection[str]) -> str | None:
 def stop_actors(arguments: argparse.Namespace) -> int:
     """Stop actors by name, or by process id."""
     from dsm_native._native.waiting import process_alive
-    from dsm_native.residents import actor_records, registry
+    from dsm_native._tasks.residents import actor_records, registry
 
     def stop(text: str) -> str:
         if (name := _find_name(text, keys)) is None:
@@ -66,7 +66,7 @@ def stop_actors(arguments: argparse.Namespace) -> int:
 
 def cancel_tasks(arguments: argparse.Namespace) -> int:
     """Cancel detached tasks, and interrupt those that are running."""
-    from dsm_native.residents.detached import find_task
+    from dsm_native._tasks.residents.detached import find_task
 
     def cancel(task_id: str) -> str:
         try:

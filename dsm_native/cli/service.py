@@ -30,6 +30,7 @@ from dsm_native._store.checkpoints.schedule import (
     save_if_scheduled,
 )
 from dsm_native._store.checkpoints.visits import attach_reader
+from dsm_native._tasks.nodes.lifetimes import ensure_nodes, resume_if_held
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.expiry import has_write_back_cache
 from dsm_native.cluster.opening import open as join
@@ -42,7 +43,6 @@ from dsm_native.exceptions import (
     LayoutError,
     NodeLostError,
 )
-from dsm_native.nodes.lifetimes import ensure_nodes, resume_if_held
 
 POLL_S = 0.02
 END_TIMEOUT_S = 5.0

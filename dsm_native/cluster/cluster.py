@@ -43,6 +43,12 @@ from dsm_native._store.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native._store.health import unlinking
 from dsm_native._store.health.log import EventLog
+from dsm_native._tasks.nodes.lifetimes import (
+    RECOVERY_SOURCE,
+    THREADS_PER_NODE,
+    revive,
+)
+from dsm_native._tasks.shipping import import_guard
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.expiry import end_if_expired
 from dsm_native.cluster.maintenance import Maintenance
@@ -53,12 +59,6 @@ from dsm_native.cluster.saving import Saving
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
-from dsm_native.nodes.lifetimes import (
-    RECOVERY_SOURCE,
-    THREADS_PER_NODE,
-    revive,
-)
-from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:
     from dsm_native._store.checkpoints.loss_filler import LossFiller
@@ -238,15 +238,15 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         self._subscriptions.add(self._log.subscription)
 
     def _start_nodes(self, count: int, replace_dead: bool, threads: int | None) -> None:
-        from dsm_native.nodes.supervisor import Supervisor
-        from dsm_native.tasks.scheduler import Scheduler
+        from dsm_native._tasks.nodes.supervisor import Supervisor
+        from dsm_native._tasks.scheduling.scheduler import Scheduler
 
         THREADS_PER_NODE.set(self._handle, threads)
         self._supervisor = Supervisor(self._handle, count, replace_dead)
         self._scheduler = Scheduler(self._handle, self._supervisor)
         self._supervisor.start_all()
         self._scheduler.start()
-        import dsm_native.tasks.startup  # noqa: F401 - while the nodes start
+        import dsm_native._tasks.scheduling.startup  # noqa: F401 - while the nodes start
 
         self._scheduler.wait_until(self._supervisor.started, None)
 
@@ -270,7 +270,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         self._subscriptions = WeakSet()
         unlinking.watch_in_children(handle)
         if os.getpid() == 1:
-            from dsm_native.nodes.orphans import start_reaper
+            from dsm_native._tasks.nodes.orphans import start_reaper
 
             start_reaper()
         attached.add(self)

@@ -18,6 +18,7 @@ from dsm_native._store.regions.hidden import expiring_regions
 from dsm_native._store.regions.kinds import open_region
 from dsm_native._store.regions.region import DirectRegion, Region
 from dsm_native._store.regions.transaction import RETRIES, Result, Transaction
+from dsm_native._tasks.nodes.lifetimes import request_nodes
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
     CorruptError,
@@ -25,7 +26,6 @@ from dsm_native.exceptions import (
     NoReplicasAvailableError,
     UsageError,
 )
-from dsm_native.nodes.lifetimes import request_nodes
 
 if TYPE_CHECKING:
     from types import EllipsisType
@@ -177,7 +177,7 @@ class Data(ClusterState):
         if not self._is_visitor:
             request_nodes(self._handle)  # the nodes propagate changes between the replicas
         if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
-            from dsm_native.shipping.definitions import publish
+            from dsm_native._tasks.shipping.definitions import publish
 
             publish({region.conflict.removeprefix("__main__:").partition(".")[0]})
 

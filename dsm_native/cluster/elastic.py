@@ -41,16 +41,16 @@ from dsm_native._native.cluster.nodes import (
 from dsm_native._native.lifetime import limits
 from dsm_native._native.parsing import Count, Duration, Size, as_real
 from dsm_native._store import attached
-from dsm_native.cluster.tasks import Tasks
-from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError
-from dsm_native.nodes.launch import require_interpreter
-from dsm_native.nodes.lifetimes import (
+from dsm_native._tasks.nodes.launch import require_interpreter
+from dsm_native._tasks.nodes.lifetimes import (
     ensure_nodes,
     environment_of,
     leave_soon,
     record_environment,
     request_nodes,
 )
+from dsm_native.cluster.tasks import Tasks
+from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.ring import HashRing

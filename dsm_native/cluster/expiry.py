@@ -52,7 +52,7 @@ def describe_hold(handle: Handle) -> str:
             if caches := list_dirty(handle):
                 return f"unsaved values of cache {caches[0].name!r}"
         if DETACHED_TASKS in handle.region_numbers():
-            from dsm_native.residents.ledger import open_ledger
+            from dsm_native._tasks.residents.ledger import open_ledger
 
             if (ledger := open_ledger(handle)).has_work():
                 return "unfinished detached tasks"

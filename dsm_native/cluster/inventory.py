@@ -30,9 +30,9 @@ from dsm_native._store.checkpoints.schedule import describe_schedule
 from dsm_native._store.health.stats import shared_by_name
 from dsm_native._store.regions.replicated import ReplicatedRegion
 from dsm_native._store.sync import channels, queues
+from dsm_native._tasks.nodes.lifetimes import LINGER_MAX_S
 from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import DSMError
-from dsm_native.nodes.lifetimes import LINGER_MAX_S
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
@@ -111,7 +111,7 @@ def _describe_caches(handle: Handle) -> dict[str, dict[str, Any]]:
 def _list_queued_tasks(handle: Handle) -> list[dict[str, str]]:
     if not has_residents(handle):
         return []
-    from dsm_native.residents.upkeep import list_queued
+    from dsm_native._tasks.residents.upkeep import list_queued
 
     return list_queued(handle)
 

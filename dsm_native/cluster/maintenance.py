@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_flag, check_lock_timeout
 from dsm_native._native.parsing import AnyPath, Duration
+from dsm_native._tasks.nodes.lifetimes import request_nodes
 from dsm_native.cluster.data import Data
 from dsm_native.cluster.nodes import Nodes
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.lifetimes import request_nodes
 
 if TYPE_CHECKING:
     from dsm_native._store.checkpoints.checkpoint import CheckpointReport

@@ -32,6 +32,7 @@ from dsm_native._store.checkpoints.schedule import read_schedule
 from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native._store.regions.region import Region
 from dsm_native._stored import stably_named
+from dsm_native._tasks.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, request_nodes, revive
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.expiry import end_if_expired
 from dsm_native.cluster.residents import resume_residents
@@ -43,7 +44,6 @@ from dsm_native.exceptions import (
     DSMError,
     UsageError,
 )
-from dsm_native.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, request_nodes, revive
 
 if TYPE_CHECKING:
     from dsm_native._store.checkpoints.request import SavingRequest

@@ -22,7 +22,7 @@ from dsm_native._native.cluster.members import report_death, suspected, watching
 from dsm_native._native.cluster.nodes import balance_state, node_table, worker_table
 from dsm_native._store.health.detection import unpacked
 from dsm_native._store.health.failures import recorded
-from dsm_native.nodes.lifetimes import RECOVERY_SOURCE, ensure_nodes
+from dsm_native._tasks.nodes.lifetimes import RECOVERY_SOURCE, ensure_nodes
 
 _HALTING = 1 << signal.SIGKILL - 1 | 1 << signal.SIGSTOP - 1
 

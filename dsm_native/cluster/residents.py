@@ -19,8 +19,8 @@ from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import ClosedError, DSMError
 
 if TYPE_CHECKING:
-    from dsm_native.residents.actors import Actor
-    from dsm_native.residents.detached import DetachedFuture
+    from dsm_native._tasks.residents.actors import Actor
+    from dsm_native._tasks.residents.detached import DetachedFuture
 
 Instance = TypeVar("Instance")
 
@@ -38,11 +38,11 @@ def has_residents(handle: Handle) -> bool:
 def resume_residents(handle: Handle) -> None:
     """In a new client, accept the output of residents and continue the detached tasks of a stop."""
     if has_residents(handle):
-        from dsm_native.nodes.relay import start_relay
+        from dsm_native._tasks.nodes.relay import start_relay
 
         start_relay(handle)
         if nodes_due(handle):  # a running node would do it
-            from dsm_native.residents.upkeep import hand_over
+            from dsm_native._tasks.residents.upkeep import hand_over
 
             hand_over(handle)
         watch_held_tasks(handle)
@@ -51,7 +51,7 @@ def resume_residents(handle: Handle) -> None:
 def watch_held_tasks(handle: Handle) -> None:
     """In a new client, arrange that the detached tasks of an earlier run start later."""
     if has_held_tasks(handle):
-        from dsm_native.residents.resumption import schedule_resumption
+        from dsm_native._tasks.residents.resumption import schedule_resumption
 
         schedule_resumption(handle)
 
@@ -59,7 +59,7 @@ def watch_held_tasks(handle: Handle) -> None:
 def leave_held_tasks(handle: Handle) -> None:
     """In a client that leaves, start the tasks of an earlier run that cannot wait for another."""
     if not handle.forked and has_held_tasks(handle):
-        from dsm_native.residents.resumption import resume_before_leaving
+        from dsm_native._tasks.residents.resumption import resume_before_leaving
 
         resume_before_leaving(handle)
 
@@ -74,7 +74,7 @@ def awaiting_residents(handle: Handle, stops: bool) -> Iterator[None]:
         yield
         return
     from dsm_native._base.stale_segments import FOLDER, control_of
-    from dsm_native.residents import exits, registry
+    from dsm_native._tasks.residents import exits, registry
 
     processes = []
     with contextlib.suppress(DSMError):  # they also exit by themselves
@@ -107,7 +107,7 @@ class Caretaker:
     def _run(self) -> None:
         try:
             with importing:
-                from dsm_native.residents import upkeep
+                from dsm_native._tasks.residents import upkeep
             upkeep.run(self._handle)
         finally:
             self._due = time.monotonic() + UPKEEP_INTERVAL_S
@@ -130,7 +130,7 @@ class Residents(ClusterState):
             UsageError: If `task_id` is not a string.
             ClosedError: If the cluster is closed.
         """
-        from dsm_native.residents.detached import find_task
+        from dsm_native._tasks.residents.detached import find_task
 
         return find_task(self._open_handle("find the task"), task_id)
 
@@ -185,7 +185,7 @@ class Residents(ClusterState):
             ClosedError: If the cluster is closed.
             Exception: Any exception of the constructor. No actor remains then.
         """
-        from dsm_native.residents.actors import open_actor
+        from dsm_native._tasks.residents.actors import open_actor
 
         return open_actor(self._open_handle("open the actor"), cls, args, kwargs, name, restart)
 
@@ -202,7 +202,7 @@ class Residents(ClusterState):
             UsageError: If the argument is not an actor of this cluster.
             ClosedError: If the cluster is closed.
         """
-        from dsm_native.residents.actors import stop_actor
+        from dsm_native._tasks.residents.actors import stop_actor
 
         stop_actor(self._open_handle("stop the actor"), actor)
 
@@ -219,7 +219,7 @@ class Residents(ClusterState):
         if not has_residents(self._handle):
             tasks = {"queued": 0, "running": [], "results": 0}
             return {"actors": [], "detached_tasks": tasks, **failures}
-        from dsm_native.residents.upkeep import describe
+        from dsm_native._tasks.residents.upkeep import describe
 
         return describe(self._handle) | failures
 
@@ -227,6 +227,6 @@ class Residents(ClusterState):
         """Return whether detached tasks are unfinished. Their keepers are alive afterwards."""
         if not has_residents(self._handle):
             return False
-        from dsm_native.residents.upkeep import hand_over
+        from dsm_native._tasks.residents.upkeep import hand_over
 
         return hand_over(self._handle)

@@ -57,10 +57,10 @@ from dsm_native._store.checkpoints.sizing import explaining_misfit
 from dsm_native._store.health.detection import Detection
 from dsm_native._store.regions.kinds import choose_nodes
 from dsm_native._store.sync.channel_numbers import continue_numbering
+from dsm_native._tasks.nodes.lifetimes import resume_if_held
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
-from dsm_native.nodes.lifetimes import resume_if_held
 
 _CLOCKS = ("taken_at", "monotonic")
 STREAMED_BYTES_MIN = 1 << 20  # a smaller value is assembled in private memory first
@@ -151,7 +151,7 @@ class Loader:
     def _resume_work(self, newest: FrameReader) -> None:
         self._image.finish(self._handle, newest, self._end)
         if has_residents(self._handle):
-            from dsm_native.residents.restoring import resume_tasks
+            from dsm_native._tasks.residents.restoring import resume_tasks
 
             resume_tasks(self._handle, newest.field(self._end, "excused", dict), self._shift)
 

@@ -34,10 +34,10 @@ from dsm_native._store.checkpoints.visits import (
     mark_saved,
     promise_save,
 )
+from dsm_native._tasks.nodes.lifetimes import ensure_guard
 from dsm_native.cluster.expiry import describe_hold, has_write_back_cache
 from dsm_native.cluster.residents import Residents, has_residents
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError
-from dsm_native.nodes.lifetimes import ensure_guard
 
 if TYPE_CHECKING:
     from dsm_native._store.cache.contents import Entries

@@ -31,9 +31,9 @@ from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, g
 from dsm_native._native.lifetime import rules
 from dsm_native._store.attached import MP_STORE_FILE
 from dsm_native._store.health.log import log_setting
+from dsm_native._tasks.nodes.lifetimes import LINGER_MAX_S, ensure_guard
 from dsm_native.cluster import expiry
 from dsm_native.exceptions import ClusterExistsError, UsageError
-from dsm_native.nodes.lifetimes import LINGER_MAX_S, ensure_guard
 
 PAGE_BYTES = 4096
 REPLICAS_MAX = 5

@@ -38,9 +38,9 @@ from dsm_native._store.checkpoints.visits import (
     has_writing_threads,
     mark_saved,
 )
+from dsm_native._tasks.nodes.launch import environment, lacks_interpreter
+from dsm_native._tasks.nodes.lifetimes import build_action_command, encode_variables
 from dsm_native.exceptions import ClosedError, DSMError
-from dsm_native.nodes.launch import environment, lacks_interpreter
-from dsm_native.nodes.lifetimes import build_action_command, encode_variables
 
 SUSPEND_S = 2.0  # after which the interrupted code continues, so that it can release its locks
 CATCH_UP_S = 5

@@ -13,10 +13,10 @@ from dsm_native._base.threads import importing
 from dsm_native._base.unit import F_OFD_SETLKW, file_lock
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open
-from dsm_native.nodes.launch import environment, interpreter, start_process
-from dsm_native.nodes.process_tags import write_tag
-from dsm_native.shipping.global_generators import allowing_copies
-from dsm_native.shipping.pickling import pickled
+from dsm_native._tasks.nodes.launch import environment, interpreter, start_process
+from dsm_native._tasks.nodes.process_tags import write_tag
+from dsm_native._tasks.shipping.global_generators import allowing_copies
+from dsm_native._tasks.shipping.pickling import pickled
 
 if TYPE_CHECKING:
     import subprocess

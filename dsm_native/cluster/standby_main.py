@@ -28,7 +28,7 @@ def wait_for_parent(pid: int, pidfd: int, control: int) -> None:
     while os.getppid() == pid:
         poller.poll(None if pidfd >= 0 and os.geteuid() else POLL_MS)
         if os.geteuid() == 0 and os.fstat(control).st_uid:
-            from dsm_native.nodes.user import switch_user
+            from dsm_native._tasks.nodes.user import switch_user
 
             switch_user(control)
 

@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from dsm_native._store.cache.cache import Cache
     from dsm_native._store.health.subscription import Subscription
     from dsm_native._store.regions.region import Region
+    from dsm_native._tasks.nodes.supervisor import Supervisor
+    from dsm_native._tasks.scheduling.nesting import Subtasks
+    from dsm_native._tasks.scheduling.scheduler import Scheduler
+    from dsm_native._tasks.scheduling.submitter import Submitter
     from dsm_native.cluster.refusals import Refusals
-    from dsm_native.nodes.supervisor import Supervisor
-    from dsm_native.tasks.nesting import Subtasks
-    from dsm_native.tasks.scheduler import Scheduler
-    from dsm_native.tasks.submitter import Submitter
 
 
 class ClusterState:

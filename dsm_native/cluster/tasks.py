@@ -19,16 +19,16 @@ from dsm_native._base.validation import check_flag, check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._store import attached
 from dsm_native._store.regions.region import Region
+from dsm_native._tasks.shipping.import_guard import enclosing
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError, UsageError
-from dsm_native.shipping.import_guard import enclosing
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
-    from dsm_native.residents.detached import DetachedExecutor
-    from dsm_native.tasks.executor import ClusterExecutor
-    from dsm_native.tasks.future import TaskFuture
-    from dsm_native.tasks.scheduler import Scheduler
-    from dsm_native.tasks.submitter import Submitter
+    from dsm_native._tasks.residents.detached import DetachedExecutor
+    from dsm_native._tasks.scheduling.executor import ClusterExecutor
+    from dsm_native._tasks.scheduling.future import TaskFuture
+    from dsm_native._tasks.scheduling.scheduler import Scheduler
+    from dsm_native._tasks.scheduling.submitter import Submitter
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -127,13 +127,13 @@ class Tasks(Data):
         )
         result_ttl = _check_detach(detach, result_ttl, read_only_args)
         scheduler = self._get_scheduler()
-        from dsm_native.tasks.executor import ClusterExecutor
-        from dsm_native.tasks.submitter import Submitter, check_recovery
+        from dsm_native._tasks.scheduling.executor import ClusterExecutor
+        from dsm_native._tasks.scheduling.submitter import Submitter, check_recovery
 
         if not detach:
             return ClusterExecutor(Submitter(scheduler, settings, at_exit=True))
         check_recovery(self._handle, settings)
-        from dsm_native.residents.detached import detach_executor
+        from dsm_native._tasks.residents.detached import detach_executor
 
         return detach_executor(self, settings, result_ttl, has_retries=retries is not None)
 
@@ -258,7 +258,7 @@ class Tasks(Data):
         """
         submitter = self._shared_submitter(retries, task_timeout)
         from dsm_native._base.progress import open_progress
-        from dsm_native.tasks.maps import lazy_supply, run_map
+        from dsm_native._tasks.scheduling.maps import lazy_supply, run_map
 
         iterables = (items, *more_items)
         total = min(map(length_hint, iterables))
@@ -301,7 +301,7 @@ class Tasks(Data):
             with _creation_lock.get():
                 if not _is_usable(self._scheduler):
                     with importing:
-                        from dsm_native.tasks.startup import start_scheduler
+                        from dsm_native._tasks.scheduling.startup import start_scheduler
 
                     self._submitters = {}
                     supervisor = self._supervisor if os.getpid() == self._owner_pid else None
@@ -315,7 +315,7 @@ class Tasks(Data):
         """Wait for this process's tasks. A worker does not, because its own node may have them."""
         scheduler = self._scheduler
         if scheduler is not None and attached.own() is None:
-            from dsm_native.tasks.finishing import finish_tasks, is_exit_normal
+            from dsm_native._tasks.scheduling.finishing import finish_tasks, is_exit_normal
 
             if not is_exit or is_exit_normal():
                 finish_tasks(scheduler)
@@ -333,7 +333,7 @@ class Tasks(Data):
         submitter = self._submitters.get((retries, task_timeout))
         if submitter is None:
             from dsm_native._base.task_settings import check_settings
-            from dsm_native.tasks.submitter import Submitter
+            from dsm_native._tasks.scheduling.submitter import Submitter
 
             submitter = Submitter(
                 scheduler, check_settings(retries=retries, task_timeout=task_timeout)

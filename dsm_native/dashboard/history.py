@@ -17,8 +17,8 @@ from dsm_native._native.tasks.mailbox import Mailbox, progress
 from dsm_native._store.cache.base import MAINTENANCE
 from dsm_native._store.cache.contents import cache_names
 from dsm_native._store.health.stats import used_bytes
-from dsm_native.tasks.scheduler import workload_of
-from dsm_native.tasks.workload import Progress, read_workloads
+from dsm_native._tasks.scheduling.scheduler import workload_of
+from dsm_native._tasks.scheduling.workload import Progress, read_workloads
 
 if TYPE_CHECKING:
     from dsm_native._store.attached import ClusterLike

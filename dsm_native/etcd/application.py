@@ -50,8 +50,8 @@ from dsm_native.exceptions import ClosedError, UnreachableError, UsageError
 
 if TYPE_CHECKING:
     from dsm_native._store.regions.call_threads import CallThreads
-    from dsm_native.tasks.executor import ClusterExecutor
-    from dsm_native.tasks.future import TaskFuture
+    from dsm_native._tasks.scheduling.executor import ClusterExecutor
+    from dsm_native._tasks.scheduling.future import TaskFuture
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

@@ -89,7 +89,7 @@ class Reducer:
         if not self._script.lacks(cls):
             is_unnamed = self._definitions is not None and cls.__module__ == "builtins"
             return self._definitions.reducer_override(cls) if is_unnamed else NotImplemented
-        from dsm_native.shipping import pickling
+        from dsm_native._tasks.shipping import pickling
 
         self._definitions = self._definitions or pickling._DefinitionPickler(io.BytesIO())
         reduction = self._definitions.reducer_override(cls)
@@ -100,7 +100,7 @@ class Reducer:
         return _receive_class, (id(cls), create, args), *rest
 
     def _reduce_function(self, function: FunctionType) -> tuple[Any, ...]:
-        from dsm_native.shipping import global_generators, namespaces
+        from dsm_native._tasks.shipping import global_generators, namespaces
 
         code, namespace = function.__code__, function.__globals__
         module, used = name_module(namespace), sorted(namespaces.globals_of(code))
@@ -128,14 +128,14 @@ class Reducer:
 
     def _list_omitted(self) -> set[_Key]:
         """Return the globals that the workers have and the function does not carry."""
-        from dsm_native.shipping.namespaces import globals_assigned_by
+        from dsm_native._tasks.shipping.namespaces import globals_assigned_by
 
         if self._omitted is None:
             self._omitted = self._list_initializer_globals(globals_assigned_by)
         return self._omitted
 
     def _list_initializer_globals(self, list_globals: Callable[[Any], Any]) -> set[_Key]:
-        from dsm_native.shipping.namespaces import globals_of
+        from dsm_native._tasks.shipping.namespaces import globals_of
 
         if self._initializer is None or self._is_initializer:
             return set()
@@ -150,7 +150,7 @@ class Reducer:
 
         Globals that cannot be pickled stay the worker's if the initializer uses them.
         """
-        from dsm_native.shipping.namespaces import globals_of
+        from dsm_native._tasks.shipping.namespaces import globals_of
 
         failed = {key for key, value in self.carried.copy().items() if not can_pickle(value)}
         own = failed & self._list_initializer_globals(globals_of)

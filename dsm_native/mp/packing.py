@@ -219,8 +219,8 @@ def _is_cheap(parcel: Parcel) -> bool:
 
 def _classify_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> int:
     with importing:
+        from dsm_native._tasks.shipping.sharing import is_mutable
         from dsm_native.mp.parcels import Parcel
-        from dsm_native.shipping.sharing import is_mutable
 
     if isinstance(packed, Parcel):
         reducer = packed.reducer

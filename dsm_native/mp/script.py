@@ -126,7 +126,7 @@ class WorkerScript:
             self._used_names[id(definition)] = _collect_names(definition, list_names)
         if not any(map(self._is_new, self._used_names[id(definition)])):
             return False
-        from dsm_native.shipping.namespaces import globals_of  # exact, but slow
+        from dsm_native._tasks.shipping.namespaces import globals_of  # exact, but slow
 
         return any(map(self._is_new, _collect_names(definition, globals_of)))
 

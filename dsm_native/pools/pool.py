@@ -12,12 +12,12 @@ from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.attached import reattach
 from dsm_native._stored import stably_named
+from dsm_native._tasks.scheduling.executor import ClusterExecutor, submitter_of
+from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.pools.mapping import PoolCalls
 from dsm_native.pools.results import ResultIterator
-from dsm_native.tasks.executor import ClusterExecutor, submitter_of
-from dsm_native.tasks.submitter import Submitter
 
 
 class Pool(PoolCalls):

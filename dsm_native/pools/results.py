@@ -19,9 +19,9 @@ from dsm_native._base.deadline import SLICE_S, time_left
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.tasks.worker_channel import ALL, MISSING, Outcome, Supply
+from dsm_native._tasks.scheduling.maps import _result_or_exception
+from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native.exceptions import ClosedError
-from dsm_native.tasks.maps import _result_or_exception
-from dsm_native.tasks.submitter import Submitter
 
 POLL_S = 0.01
 AHEAD = 1024  # chunks of an iterator that are submitted before their results are taken

@@ -15,6 +15,8 @@ from typing import Any, cast
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.item_pickles import ItemPickler, Unsent
+from dsm_native._tasks.scheduling.item_types import check_for
+from dsm_native._tasks.shipping.global_generators import note_initializer
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp.stacks import describe_call
 from dsm_native.scale.batches import CALL, SINGLE, TIMED, Form, Task
@@ -33,8 +35,6 @@ from dsm_native.scale.meters import name_function
 from dsm_native.scale.parcels import Parcel, load_stored
 from dsm_native.scale.pool_code import PoolCode, Sent, identify_function
 from dsm_native.scale.script_classes import add_script_classes
-from dsm_native.shipping.global_generators import note_initializer
-from dsm_native.tasks.item_types import check_for
 
 TABLE_MAX = 64  # definitions in a class table, which is pickled again for each new one
 CHECK_S = 2.0  # between two checks that the scheduler still has the pool's key

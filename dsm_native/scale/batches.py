@@ -29,15 +29,15 @@ from dsm_native._native.open_items import note_failure
 from dsm_native._native.tasks.call_meter import Metered
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
 from dsm_native._native.values.record_codec import dump_indexed, loads
+from dsm_native._tasks.scheduling.item_types import check_for
+from dsm_native._tasks.scheduling.outcomes import failure
+from dsm_native._tasks.shipping.namespaces import Afresh
+from dsm_native._tasks.shipping.pickling import Extension, pickled
 from dsm_native.etcd.application import observe_revisions, observed_revisions, opened_applications
 from dsm_native.scale.messages import ATOMS, Retained, Stored, decode, decode_outcome, encode_result
 from dsm_native.scale.meters import Address, mark_chunk, open_record
 from dsm_native.scale.parcels import load_stored
 from dsm_native.scale.pool_state import Loaded, PoolState, use_state
-from dsm_native.shipping.namespaces import Afresh
-from dsm_native.shipping.pickling import Extension, pickled
-from dsm_native.tasks.item_types import check_for
-from dsm_native.tasks.outcomes import failure
 
 BATCH_S, BATCH_BYTES = 0.4, 1 << 21  # the aims for the duration, and for arguments and results
 # The contents of an entry: one item, a list of items, a list whose calls each have a timeout and

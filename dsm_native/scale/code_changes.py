@@ -14,7 +14,7 @@ import sys
 from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import NamedTuple
 
-from dsm_native.nodes.preparation import forget_submitter
+from dsm_native._tasks.nodes.preparation import forget_submitter
 
 EXECUTORS_MAX = 1024  # a forgotten executor only causes another comparison
 CODE_SUFFIXES = (".py", ".zip", ".egg", ".pyz")  # of the files that `upload_file` imports

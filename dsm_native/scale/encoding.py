@@ -13,6 +13,12 @@ from typing import Any, NamedTuple, cast
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
+from dsm_native._tasks.scheduling.broadcasts import Broadcast
+from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
+from dsm_native._tasks.shipping.functions import fingerprint
+from dsm_native._tasks.shipping.packing import Parts, split_value
+from dsm_native._tasks.shipping.pickling import pickle_for_host, pickled
+from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.exceptions import UsageError
 from dsm_native.scale.batches import Form
 from dsm_native.scale.engines import Engine
@@ -20,12 +26,6 @@ from dsm_native.scale.frozen_parcels import reduce_frozen
 from dsm_native.scale.local_handles import LocalHandle, describe_handle
 from dsm_native.scale.messages import ATOMS, NUMBERS, PARCEL_BYTES_MIN, Code, Deferred, join_parts
 from dsm_native.scale.parcels import Parcel, load_private, load_shared
-from dsm_native.shipping.functions import fingerprint
-from dsm_native.shipping.packing import Parts, split_value
-from dsm_native.shipping.pickling import pickle_for_host, pickled
-from dsm_native.shipping.sharing import is_mutable, share_mutable_object
-from dsm_native.tasks.broadcasts import Broadcast
-from dsm_native.tasks.payloads import LARGE_BYTES
 
 CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
 INLINE_BYTES_MAX = 1 << 25  # of one call. The engines copy a chunk several times on its way.

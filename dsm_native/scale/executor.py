@@ -24,6 +24,12 @@ from dsm_native._base.validation import check_count, check_name
 from dsm_native._base.worker_defaults import deliver_records, describe_logging
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._tasks.scheduling.broadcasts import Broadcasts
+from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
+from dsm_native._tasks.scheduling.maps import rows_of
+from dsm_native._tasks.shipping.functions import has_state
+from dsm_native._tasks.shipping.global_generators import note_initializer
+from dsm_native._tasks.shipping.pickling import pickle_for_host
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.encoding import (
@@ -41,12 +47,6 @@ from dsm_native.scale.frozen_parcels import release_frozen
 from dsm_native.scale.host import run
 from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
 from dsm_native.scale.script_classes import add_script_classes
-from dsm_native.shipping.functions import has_state
-from dsm_native.shipping.global_generators import note_initializer
-from dsm_native.shipping.pickling import pickle_for_host
-from dsm_native.tasks.broadcasts import Broadcasts
-from dsm_native.tasks.chunk_input import are_stored, preserve_items
-from dsm_native.tasks.maps import rows_of
 
 Result = TypeVar("Result")
 

@@ -25,6 +25,11 @@ from dsm_native._base.worker_defaults import collect_records, enter_host
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native._store.checkpoints.visits import attach_reader
+from dsm_native._tasks.scheduling.executor import submitter_of
+from dsm_native._tasks.scheduling.maps import Chunked, each_of, submit_all, submit_group
+from dsm_native._tasks.scheduling.submitter import Submitter
+from dsm_native._tasks.shipping.namespaces import Afresh
+from dsm_native._tasks.shipping.pickling import Pickled
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import DSMError, UsageError
@@ -50,11 +55,6 @@ from dsm_native.scale.meters import Address, Meter, get_meter
 from dsm_native.scale.parcels import HostCopy, hold_parcel, is_held, load_private
 from dsm_native.scale.pool_state import hold_lease
 from dsm_native.scale.sources import Source
-from dsm_native.shipping.namespaces import Afresh
-from dsm_native.shipping.pickling import Pickled
-from dsm_native.tasks.executor import submitter_of
-from dsm_native.tasks.maps import Chunked, each_of, submit_all, submit_group
-from dsm_native.tasks.submitter import Submitter
 
 HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name
 LINGER_S = 60  # an engine may stop all its workers between two chunks

@@ -17,15 +17,15 @@ from typing import Any
 
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
+from dsm_native._tasks.scheduling.maps import each_of, submit_all, submit_group
+from dsm_native._tasks.scheduling.submitter import Submitter
+from dsm_native._tasks.shipping.packing import unpack
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.mp.stacks import describe_call
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALL, LISTED, TIMED
 from dsm_native.scale.dask_attempts import POLL_S, Unfinished, get_attempt
 from dsm_native.scale.messages import NUMBERS, Chunk, Reply, encode_failure
 from dsm_native.scale.meters import Meter
-from dsm_native.shipping.packing import unpack
-from dsm_native.tasks.maps import each_of, submit_all, submit_group
-from dsm_native.tasks.submitter import Submitter
 
 OVERRUN_S, OVERRUN_BYTES = 2 * BATCH_S, 4 * BATCH_BYTES
 UNSTARTED = CancelledError()  # the outcome of an entry that returns to the submitter

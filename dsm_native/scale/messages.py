@@ -19,6 +19,10 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._native.open_items import note_failure
+from dsm_native._tasks.scheduling.outcomes import failure, failure_of
+from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
+from dsm_native._tasks.shipping.packing import Parts, pack, split_value, unpack
+from dsm_native._tasks.shipping.pickling import pickled
 from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.scale.boards import OpenBoard
 from dsm_native.scale.local_handles import (
@@ -27,10 +31,6 @@ from dsm_native.scale.local_handles import (
     describe_handle,
     refuse_foreign,
 )
-from dsm_native.shipping.packing import Parts, pack, split_value, unpack
-from dsm_native.shipping.pickling import pickled
-from dsm_native.tasks.outcomes import failure, failure_of
-from dsm_native.tasks.payloads import LARGE_BYTES
 
 PARCEL_BYTES_MIN = 65536  # smaller code is part of each chunk
 NUMBERS = frozenset((int, float, bool, type(None)))

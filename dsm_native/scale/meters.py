@@ -23,8 +23,8 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.tasks.call_meter import RECORD_FORMAT
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._tasks.nodes.stacks import WorkerStack
 from dsm_native._values.arrays.memory_files import create_memfd
-from dsm_native.nodes.stacks import WorkerStack
 
 POOLS_MAX = 16  # whose files a process keeps open
 _PREFIX = "dsm-meter-"

@@ -33,6 +33,9 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
 from dsm_native._native.huge_pages import SharedMapping
 from dsm_native._store import attached
+from dsm_native._tasks.scheduling import garbage
+from dsm_native._tasks.scheduling.broadcasts import map_file, retain_value
+from dsm_native._tasks.shipping.packing import Parts, cut_pieces, unpack
 from dsm_native._values.arrays.memory_files import create_memfd
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -40,9 +43,6 @@ from dsm_native.scale.boards import Board
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import Stored
 from dsm_native.scale.sources import PIECE_BYTES, Pieces, Source
-from dsm_native.shipping.packing import Parts, cut_pieces, unpack
-from dsm_native.tasks import garbage
-from dsm_native.tasks.broadcasts import map_file, retain_value
 
 FILE_PREFIX = "dsm-parcel-"
 EXIT_S = 1.0  # the longest wait for withdrawals at exit

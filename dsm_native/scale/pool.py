@@ -18,6 +18,8 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._tasks.shipping.functions import has_state
+from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.mp.report import PoolReport
@@ -34,8 +36,6 @@ from dsm_native.scale.host import describe_host
 from dsm_native.scale.pool_code import identify_function
 from dsm_native.scale.repeats import is_mostly_repeated
 from dsm_native.scale.streams import Advance, Stream, StreamIterator
-from dsm_native.shipping.functions import has_state
-from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 
 Call = Callable[..., Any]
 Callback = Callable[[Any], object] | None

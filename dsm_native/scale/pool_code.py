@@ -12,18 +12,18 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
+from dsm_native._tasks.shipping.functions import has_state
+from dsm_native._tasks.shipping.namespaces import Afresh
+from dsm_native._tasks.shipping.pickling import WRAPPER_REDUCERS, is_importable
+from dsm_native._tasks.shipping.sharing import has_identity, is_mutable
+from dsm_native._tasks.shipping.tables import Tables
+from dsm_native._tasks.shipping.unchanged import Memo
 from dsm_native.scale.batches import sent_classes
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import Retained, Stored
 from dsm_native.scale.meters import name_function
 from dsm_native.scale.value_store import ValueStore
-from dsm_native.shipping.functions import has_state
-from dsm_native.shipping.namespaces import Afresh
-from dsm_native.shipping.pickling import WRAPPER_REDUCERS, is_importable
-from dsm_native.shipping.sharing import has_identity, is_mutable
-from dsm_native.shipping.tables import Tables
-from dsm_native.shipping.unchanged import Memo
 
 _DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _PLAIN = frozenset((int, float, str, bytes, bool, type(None), tuple, frozenset))

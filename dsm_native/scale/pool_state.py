@@ -25,15 +25,15 @@ from dsm_native._native import open_items, upstream
 from dsm_native._native import steady_time as time
 from dsm_native._store import attached
 from dsm_native._store.regions.hidden import cached_region, versioned
+from dsm_native._tasks.scheduling import garbage
+from dsm_native._tasks.scheduling.outcomes import failure
+from dsm_native._tasks.shipping.namespaces import Namespaces
+from dsm_native._tasks.shipping.script import MainModule
+from dsm_native._tasks.shipping.sharing import forget_types
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.scale.boards import Board
 from dsm_native.scale.messages import Retained
 from dsm_native.scale.parcels import is_loaded, load_stored
-from dsm_native.shipping.namespaces import Namespaces
-from dsm_native.shipping.script import MainModule
-from dsm_native.shipping.sharing import forget_types
-from dsm_native.tasks import garbage
-from dsm_native.tasks.outcomes import failure
 
 VALUES_MAX = 64  # functions and class tables that a node retains for a pool
 VERSIONS_MAX = 4  # of those, for one function. The calls of each may have loaded a model.

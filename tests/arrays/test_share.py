@@ -19,7 +19,7 @@ from processes import TIMEOUT_S, environment, eventually, expect_line, node_pids
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native.shipping.pickling import pickle_for_host, pickled
+from dsm_native._tasks.shipping.pickling import pickle_for_host, pickled
 
 OWN_FILE = 1 << 17  # elements of an array that shares its file with no other
 

@@ -18,7 +18,7 @@ from processes import environment, run
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native.shipping.pickling import pickle_for_host
+from dsm_native._tasks.shipping.pickling import pickle_for_host
 
 
 @pytest.mark.parametrize("create", [cluster_pool, mp.Pool])

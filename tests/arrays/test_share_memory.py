@@ -19,9 +19,9 @@ from processes import TIMEOUT_S, eventually, run
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native._native.tasks.call_queue import dump_call
+from dsm_native._tasks.shipping.pickling import pickled
 from dsm_native._values.arrays import memory_files
 from dsm_native._values.arrays.shared_views import count_new_bytes
-from dsm_native.shipping.pickling import pickled
 
 SIZE = 1 << 21
 
@@ -128,7 +128,7 @@ def test_lazy_map_reads_a_bounded_number_of_shared_frames_ahead(create):
 HIDDEN = """
 import ctypes, operator, os, pickle, socket, dsm_native as dsm
 from dsm_native import mp
-from dsm_native.shipping.pickling import pickled
+from dsm_native._tasks.shipping.pickling import pickled
 libc = ctypes.CDLL(None)  # the state after setuid(): no capabilities, and not dumpable
 assert libc.capset((ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()) == 0
 assert libc.prctl(4, 0, 0, 0, 0) == 0

@@ -22,7 +22,7 @@ from dsm_native._native.checkpoints.checkpoint import is_paused
 from dsm_native._store.checkpoints import directory
 from dsm_native._store.checkpoints.everything import LARGE_ITEMS
 from dsm_native._store.regions.hidden import hidden_region
-from dsm_native.residents.ledger import open_ledger
+from dsm_native._tasks.residents.ledger import open_ledger
 
 
 @pytest.fixture

@@ -96,7 +96,7 @@ print(*(child.wait() for child in own), os.waitpid(orphan, 0)[1] >> 8)
 def test_the_reaper_is_not_listed_as_a_thread_and_examines_a_foreign_zombie_once():
     source = """
 import os, threading, dsm_native as dsm
-from dsm_native.nodes import orphans
+from dsm_native._tasks.nodes import orphans
 from processes import eventually
 examined, is_ours = [], orphans._is_ours
 orphans._is_ours = lambda pid: examined.append(pid) or is_ours(pid)
@@ -114,7 +114,7 @@ print(*map(examined.count, children))
 def test_pid_1_reaps_a_guard_whose_mark_it_may_not_read():
     source = """
 import os, dsm_native as dsm
-from dsm_native.nodes import orphans
+from dsm_native._tasks.nodes import orphans
 from processes import eventually
 
 def refuse(pid):

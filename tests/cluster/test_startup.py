@@ -14,9 +14,9 @@ SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
     "ast", "datetime", "pickle", "queue", "random", "subprocess", "uuid", "zlib",
     "dsm_native._native.tasks.mailbox", "dsm_native._native.replication.replica_reader",
-    "dsm_native.nodes.guard", "dsm_native.nodes.preparation",
+    "dsm_native._tasks.nodes.guard", "dsm_native._tasks.nodes.preparation",
     "dsm_native._store.arrays.array", "dsm_native._store.cache.cache",
-    "dsm_native._store.regions.replicated", "dsm_native._store.sync.queues", "dsm_native.tasks",
+    "dsm_native._store.regions.replicated", "dsm_native._store.sync.queues", "dsm_native._tasks.scheduling",
 }  # fmt: skip
 
 SCRIPT = """

@@ -188,7 +188,7 @@ assert not task_directories()
 
 def test_the_temporary_file_of_a_killed_worker_is_removed_and_a_live_one_stays():
     run_as_root("""
-from dsm_native.tasks.spill import SpillFile
+from dsm_native._tasks.scheduling.spill import SpillFile
 drop()
 live = SpillFile.create()
 offset = live.write([b"kept"])

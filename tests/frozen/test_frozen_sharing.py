@@ -21,8 +21,8 @@ from dsm_native._native.frozen.frozen import locate_view
 from dsm_native._native.tasks.call_queue import dump_call
 from dsm_native._native.values import messages
 from dsm_native._native.values.view import PinnedBuffer
+from dsm_native._tasks.shipping.pickling import pickled
 from dsm_native._values.frozen import images
-from dsm_native.shipping.pickling import pickled
 
 ROWS = [{"id": number, "tags": [f"tag {number}"]} for number in range(5000)]
 COUNT = 50_000

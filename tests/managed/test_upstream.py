@@ -18,7 +18,7 @@ from pool_scripts import run
 
 import dsm_native as dsm
 from dsm_native._native import upstream
-from dsm_native.shipping import tensors
+from dsm_native._tasks.shipping import tensors
 
 
 @pytest.mark.parametrize("symbol", upstream.SYMBOLS)

@@ -17,7 +17,7 @@ from processes import environment
 
 import dsm_native as dsm
 from dsm_native._store.checkpoints import checkpoint
-from dsm_native.tasks.spill import SpillFile
+from dsm_native._tasks.scheduling.spill import SpillFile
 
 MIB = 1 << 20
 PRELUDE = """
@@ -184,7 +184,7 @@ def test_result_leaves_the_full_margin_and_two_threads_copy_it_once(group, priva
     group.use(private, 0)
     source = """
 import threading, time, types
-from dsm_native.tasks import copy_space, payloads
+from dsm_native._tasks.scheduling import copy_space, payloads
 cluster = open_cluster()
 codec = payloads.Payloads(cluster._handle)
 codec.spill = payloads.SpillFile.create()
@@ -207,7 +207,7 @@ print(len(copies), b"@" in key)
 TASKS = """
 import os, numpy as np
 from concurrent.futures import wait
-from dsm_native.tasks.diverted import diverted_results, release_inherited
+from dsm_native._tasks.scheduling.diverted import diverted_results, release_inherited
 cluster = open_cluster()
 wait([first := cluster.submit(int)])
 scheduler = first._scheduler
@@ -351,7 +351,7 @@ def test_cache_yields_to_the_copy_of_a_result(group, name):
     with dsm.open(name, nodes=1, replication_factor=1, stripes=16) as cluster:
         pages = cluster.cache("pages")
         pages.update(dict.fromkeys(range(150), bytes(100_000)))
-        source = "from dsm_native.tasks.copy_space import prepare_copy\n"
+        source = "from dsm_native._tasks.scheduling.copy_space import prepare_copy\n"
         source += "prepare_copy(open_cluster()._handle, {} * MIB)"
         group.run(source.format(100))  # no eviction could make space for it
         assert len(pages) == 150

@@ -57,14 +57,14 @@ BUGS = (
     Bug(
         "a lost task gets one retry too many",
         "scheduler",
-        "tasks/scheduler.py",
+        "_tasks/scheduling/scheduler.py",
         "task.tries > task.retries",
         "task.tries > task.retries + 1",
     ),
     Bug(
         "the kill of another task uses up a retry",
         "scheduler",
-        "tasks/scheduler.py",
+        "_tasks/scheduling/scheduler.py",
         "is_doomed and not task.is_late",
         "False",
     ),

@@ -7,8 +7,8 @@ from fractions import Fraction
 import pytest
 
 from dsm_native._base import threads
-from dsm_native.nodes import launch
-from dsm_native.residents import actor_updates
+from dsm_native._tasks.nodes import launch
+from dsm_native._tasks.residents import actor_updates
 
 
 def run_closure(shared):

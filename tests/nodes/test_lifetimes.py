@@ -12,7 +12,7 @@ from children import Child
 from processes import eventually, kill_nodes, node_pids, run
 
 import dsm_native as dsm
-from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native._tasks.nodes.lifetimes import ensure_nodes
 
 DETACHED = """
 import sys, dsm_native as dsm

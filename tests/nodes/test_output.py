@@ -15,7 +15,7 @@ import pytest
 from processes import await_exit, environment
 
 import dsm_native as dsm
-from dsm_native.nodes import relay
+from dsm_native._tasks.nodes import relay
 
 PRINTS = """
 import sys, dsm_native as dsm
@@ -100,7 +100,7 @@ def test_output_of_all_sources_arrives_in_order_before_the_result(name, tmp_path
 BUSY_SUBMITTER = """
 def write(pid):
     import signal, threading
-    from dsm_native.nodes import output, relay
+    from dsm_native._tasks.nodes import output, relay
     relay.TIMEOUT_S, relay.copy_descriptor = 0.05, lambda *_: None
     output._borrowed.clear()
     os.kill(pid, signal.SIGSTOP)
@@ -121,7 +121,7 @@ def test_large_output_arrives_whole_in_the_file_of_an_unresponsive_submitter(nam
 STOPPED_SUBMITTER = """
 def write(pid, is_borrowed, may_copy=False):
     import signal, time
-    from dsm_native.nodes import output, relay
+    from dsm_native._tasks.nodes import output, relay
     if not may_copy:
         relay.copy_descriptor = lambda *_: None
     os.kill(pid, signal.SIGSTOP)
@@ -134,9 +134,9 @@ def write(pid, is_borrowed, may_copy=False):
     os.kill(pid, signal.SIGCONT)
     print("continued")
     return size
-cluster.submit(exec, "import dsm_native.nodes.relay as r; r.TIMEOUT_S = 1000", {}).result()
+cluster.submit(exec, "import dsm_native._tasks.nodes.relay as r; r.TIMEOUT_S = 1000", {}).result()
 cluster.submit(print, "start").result()
-from dsm_native.nodes.relay import copy_descriptor
+from dsm_native._tasks.nodes.relay import copy_descriptor
 is_permitted = cluster.submit(copy_descriptor, os.getpid(), 1).result() is not None
 assert cluster.submit(write, os.getpid(), False, True).result() > 600 or not is_permitted
 assert cluster.submit(write, os.getpid(), True).result() > 1300
@@ -163,13 +163,13 @@ def test_printing_task_does_not_wait_for_a_stopped_submitter(name, tmp_path):
 )
 def test_redirected_output_arrives_after_the_first_handle_is_closed(name, tmp_path, step):
     lines = f"""
-import dsm_native.nodes.relay as relay
+import dsm_native._tasks.nodes.relay as relay
 name, relay.TIMEOUT_S = cluster.name, 50
 cluster.submit(int).result()
 ends, child = os.pipe(), None
 {step}
 os.dup2(os.open("log", os.O_WRONLY), 1)  # the node must borrow the descriptor again
-other.submit(exec, "import dsm_native.nodes.relay as r; r.TIMEOUT_S = 50", {{}}).result()
+other.submit(exec, "import dsm_native._tasks.nodes.relay as r; r.TIMEOUT_S = 50", {{}}).result()
 other.submit(print, "task").result()
 print("main")
 if child:  # as the last process, it would leave the cluster behind
@@ -200,7 +200,7 @@ cluster.submit(print, "not for a file that has only taken the number").result()
 def test_redirected_output_arrives_while_the_submitter_holds_the_gil(name, tmp_path):
     lines = """
 def write():
-    from dsm_native.nodes import relay
+    from dsm_native._tasks.nodes import relay
     relay.TIMEOUT_S = 60
     os.system("touch started; until [ -e held ]; do sleep 0.02; done")
     print("task")

@@ -6,7 +6,7 @@ from unittest import mock
 
 from processes import environment
 
-from dsm_native.nodes import output
+from dsm_native._tasks.nodes import output
 
 
 def run(source, stdout=subprocess.PIPE):

@@ -13,7 +13,7 @@ from processes import environment, eventually
 
 import dsm_native as dsm
 from dsm_native._base.stale_segments import clean_expired
-from dsm_native.nodes import preparation, releases
+from dsm_native._tasks.nodes import preparation, releases
 
 SHOP = """
 import os, sys, threading, time, dsm_native as dsm

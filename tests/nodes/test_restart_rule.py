@@ -16,7 +16,7 @@ from processes import TIMEOUT_S, await_exit, eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.cluster.members import decide_restart
-from dsm_native.nodes import grace, strays
+from dsm_native._tasks.nodes import grace, strays
 
 
 def test_only_consecutive_failed_starts_cause_pauses_and_giving_up():
@@ -40,7 +40,9 @@ def test_opened_cluster_gives_up_on_failed_starts_until_the_next_call(name, tmp_
     (tmp_path / "python").symlink_to("/bin/false")
     with dsm.open(name) as cluster, cluster.executor() as pool:
         with monkeypatch.context() as patch:
-            patch.setattr("dsm_native.nodes.lifetimes.command", lambda: [f"{tmp_path}/python"])
+            patch.setattr(
+                "dsm_native._tasks.nodes.lifetimes.command", lambda: [f"{tmp_path}/python"]
+            )
             with pytest.raises(dsm.ClosedError, match="8 processes in a row"):
                 pool.submit(abs, -1).result(3 * TIMEOUT_S)
         assert pool.submit(abs, -2).result(TIMEOUT_S) == 2
@@ -87,7 +89,7 @@ def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path, gro
 
 LEAVES_FILES_OPEN = """
 import atexit, gzip, subprocess, sys, time, dsm_native as dsm
-from dsm_native.tasks import deputies
+from dsm_native._tasks.scheduling import deputies
 from node_limits import relax_limits
 def start(folder):
     global PIPED, PACKED
@@ -278,7 +280,7 @@ def write(path):
     atexit.register(file.close)
     atexit.register(threading.Event().wait)
 def delegate(path):
-    from dsm_native.tasks import deputies
+    from dsm_native._tasks.scheduling import deputies
     relax_limits()
     deputies.limits = types.SimpleNamespace(EXIT_S=0.5)
     dsm.current().executor(task_timeout=1000).at(node=1).submit(write, path).result()

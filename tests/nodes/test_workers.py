@@ -14,7 +14,7 @@ from members import await_idle_nodes
 from processes import REPEAT_DROPPED_INTERRUPTS, eventually, node_pids, run
 
 import dsm_native as dsm
-from dsm_native.tasks.outcomes import RemoteTraceback
+from dsm_native._tasks.scheduling.outcomes import RemoteTraceback
 
 
 class TwoArgumentError(Exception):

@@ -10,7 +10,7 @@ import pytest
 
 from dsm_native._native.cluster.members import sizes
 from dsm_native._native.tasks.payload import address
-from dsm_native.shipping.pickling import pickled
+from dsm_native._tasks.shipping.pickling import pickled
 
 ROWS = 1 << 18
 

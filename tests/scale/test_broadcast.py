@@ -18,9 +18,9 @@ import pytest
 from processes import TIMEOUT_S, environment, eventually, started
 
 import dsm_native as dsm
+from dsm_native._tasks.scheduling.broadcasts import LocalValue
+from dsm_native._tasks.shipping.pickling import pickled
 from dsm_native.scale import HostsExecutor, parcels
-from dsm_native.shipping.pickling import pickled
-from dsm_native.tasks.broadcasts import LocalValue
 
 LENGTH = 100_000
 

@@ -11,7 +11,7 @@ import pytest
 from processes import run
 
 import dsm_native as dsm
-from dsm_native.tasks.spill import SpillFile
+from dsm_native._tasks.scheduling.spill import SpillFile
 
 # /dev/shm needs its locks, so this refuses only the command that locks the temporary file.
 WITHOUT_LOCKS = """

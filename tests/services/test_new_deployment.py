@@ -11,10 +11,10 @@ from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native._store.regions.hidden import cached_region
+from dsm_native._tasks.nodes.launch import PACKAGE_PARENT
+from dsm_native._tasks.nodes.preparation import current_environment
+from dsm_native._tasks.residents import programs, registry
 from dsm_native.cli import main
-from dsm_native.nodes.launch import PACKAGE_PARENT
-from dsm_native.nodes.preparation import current_environment
-from dsm_native.residents import programs, registry
 
 JOBS = """
 import os, time
@@ -96,7 +96,7 @@ print(*{cluster.submit(os.getcwd).result() for _ in range(20)})
 APP = """
 import os, sys, time, dsm_native as dsm
 from dsm_native._store.checkpoints.scope import has_held_tasks
-from dsm_native.residents import resumption
+from dsm_native._tasks.residents import resumption
 resumption.OWN_DELAY_S = resumption.OTHER_DELAY_S = 3600
 exec(os.environ["BEFORE"])
 cluster = dsm.open(sys.argv[1], stripes=16, linger=600, data_dir="data")
@@ -167,7 +167,7 @@ def test_opener_without_tasks_strands_no_job(run_app, name, tmp_path, script, af
 def test_recycled_workers_share_one_delay(run_app, name, tmp_path):
     def work(script, start, end, **variables):
         clock = f"""
-from dsm_native.residents import uptime
+from dsm_native._tasks.residents import uptime
 uptime.time = type("Clock", (), {{"time": lambda: 1e9 + now}})
 now = {start}
 """

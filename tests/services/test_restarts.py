@@ -14,12 +14,12 @@ from processes import await_exit, eventually
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native.nodes.status import identify_process
-from dsm_native.residents.terminations import was_terminated
+from dsm_native._tasks.nodes.status import identify_process
+from dsm_native._tasks.residents.terminations import was_terminated
 
 OPEN = """
 import os, signal, sys, time, dsm_native as dsm
-from dsm_native.nodes.stopping import may_start
+from dsm_native._tasks.nodes.stopping import may_start
 cluster = dsm.open(sys.argv[1], nodes=1, stripes=16, linger=60)
 """
 MODEL = """

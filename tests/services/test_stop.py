@@ -20,11 +20,11 @@ import dsm_native as dsm
 from dsm_native._base.unit import is_locked, read_stops
 from dsm_native._native.cluster.members import LOCK_DESCRIPTOR
 from dsm_native._native.lifetime.header import IN_CHARGE
+from dsm_native._tasks.nodes.guard import Guard
+from dsm_native._tasks.residents import registry
+from dsm_native._tasks.residents.detached import DetachedFuture
 from dsm_native.cli import main
 from dsm_native.cli.service import stop
-from dsm_native.nodes.guard import Guard
-from dsm_native.residents import registry
-from dsm_native.residents.detached import DetachedFuture
 
 PRELUDE = """
 import os, signal, sys, time, dsm_native as dsm

@@ -23,7 +23,7 @@ HANDLERS = {
         "cluster/refusals.py",
         "managed/owned/holds.py",
         "managed/owned/holds.py",
-        "tasks/diverted.py",
+        "_tasks/scheduling/diverted.py",
     ],
     "the child must release a descriptor or mapping, even if it never calls the package": [
         "_base/worker_logs.py",
@@ -38,8 +38,8 @@ HANDLERS = {
         "nodes/output.py",
         "nodes/relay.py",
         "nodes/subprocesses.py",
-        "tasks/deputies.py",
-        "tasks/scheduler.py",
+        "_tasks/scheduling/deputies.py",
+        "_tasks/scheduling/scheduler.py",
     ],
     "the child must save its writes at `os._exit`": ["_native/upstream.py"],
     "another library owns the state": ["cluster/cluster.py", "socketio.py"],
@@ -53,7 +53,7 @@ HANDLERS = {
         "_native/tasks/task_lock.pyx",
         "_native/tasks/worker_channel.pyx",
         "_native/tasks/worker_endpoint.pyx",
-        "tasks/callbacks.py",
+        "_tasks/scheduling/callbacks.py",
     ],
 }
 

@@ -19,9 +19,9 @@ import pytest
 from processes import eventually, run
 
 import dsm_native as dsm
-from dsm_native.tasks.cancellation import Cancellation
-from dsm_native.tasks.executor import submitter_of
-from dsm_native.tasks.maps import start_map
+from dsm_native._tasks.scheduling.cancellation import Cancellation
+from dsm_native._tasks.scheduling.executor import submitter_of
+from dsm_native._tasks.scheduling.maps import start_map
 
 LONG_S = 60
 QUICK_S = 20  # a kill and a new process, on a busy machine
@@ -31,7 +31,7 @@ import dsm_native as dsm, os, signal, sys, threading, time
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 where = sys.argv[1]
-import dsm_native.tasks.cancellation
+import dsm_native._tasks.scheduling.cancellation
 dsm.tasks.cancellation.GRACE_S = 10  # a task on a busy machine may need long to write its file
 
 def work(number):

@@ -78,7 +78,7 @@ def test_actor_without_files_gets_no_warning_if_its_interpreter_is_slow_to_exit(
     start = """sys.modules['slow'] = slow = type(sys)('slow')
         exec('import time\\nclass Heap:\\n __del__ = lambda _: time.sleep(999)', vars(slow))
         slow.heap = slow.Heap()"""
-    wait = """from dsm_native.residents import exits
+    wait = """from dsm_native._tasks.residents import exits
     def read_state(pid, read=exits._read_state):
         limits.EXIT_S = 0 if (state := read(pid)) == exits.FINISHED else 30
         return state

@@ -17,10 +17,10 @@ from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES
+from dsm_native._tasks.scheduling import dispatcher, task_payloads
+from dsm_native._tasks.scheduling.spill import SpillFile
 from dsm_native.joblib_backend import ClusterBackend
 from dsm_native.pools.results import AsyncResult
-from dsm_native.tasks import dispatcher, task_payloads
-from dsm_native.tasks.spill import SpillFile
 
 MIB = 1 << 20
 

@@ -23,7 +23,7 @@ from processes import started
 
 import dsm_native as dsm
 import dsm_native.joblib_backend
-from dsm_native.shipping.sharing import is_mutable, share_mutable_object
+from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 
 KINDS = ["map", "imap", "executor", "joblib"]
 

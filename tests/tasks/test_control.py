@@ -17,7 +17,7 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._base import process_size
-from dsm_native.tasks import cancellation, interrupts
+from dsm_native._tasks.scheduling import cancellation, interrupts
 
 WAIT_S = 60
 MIB = 1 << 20

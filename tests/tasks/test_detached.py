@@ -17,10 +17,10 @@ from processes import eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._tasks.residents import registry
+from dsm_native._tasks.residents.ledger import Ledger
 from dsm_native.cli.service import stop as stop_cluster
 from dsm_native.cli.top import resident_lines
-from dsm_native.residents import registry
-from dsm_native.residents.ledger import Ledger
 from dsm_native.scale import HostsExecutor
 
 TIMEOUT_S = 60
@@ -205,7 +205,9 @@ def test_killed_keeper_uses_one_retry(one, retries):
 def test_next_keeper_counts_the_running_task_toward_max_workers(name):
     def ignore_interrupts():
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        sys.modules["dsm_native.tasks.nesting"].ORPHAN_GRACE_S = 2  # until the next keeper runs
+        sys.modules[
+            "dsm_native._tasks.scheduling.nesting"
+        ].ORPHAN_GRACE_S = 2  # until the next keeper runs
         dsm.current()["first"] = process_self()
         time.sleep(TIMEOUT_S)
 

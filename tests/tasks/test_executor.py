@@ -16,9 +16,9 @@ from members import await_idle_nodes
 from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
-from dsm_native.residents.futures import ResidentFuture
-from dsm_native.tasks import maps, result_pump
-from dsm_native.tasks.future import TaskFuture
+from dsm_native._tasks.residents.futures import ResidentFuture
+from dsm_native._tasks.scheduling import maps, result_pump
+from dsm_native._tasks.scheduling.future import TaskFuture
 
 # Forked from a process of many threads, as this one is, a pool of the standard library may hang.
 CLEAN = multiprocessing.get_context("forkserver")

@@ -15,7 +15,7 @@ from cluster_pools import check_keywords_of_maps, cluster_pool
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.shipping.mapped import reduce_array
+from dsm_native._tasks.shipping.mapped import reduce_array
 
 SCRIPT = """
 import os

@@ -251,7 +251,7 @@ def test_a_cluster_may_be_closed_while_tasks_wait_for_tasks(name):
 @pytest.mark.parametrize("timeout", [0, None], ids=["raises", "blocks"])
 def test_deputy_raises_for_an_initializer_that_cannot_run_twice(timeout):
     def shorten_limit():
-        from dsm_native.tasks import initializers
+        from dsm_native._tasks.scheduling import initializers
 
         initializers.LIMIT_S, initializers.LIMIT_FACTOR = 0.1, 0
 

@@ -7,7 +7,7 @@ import typing
 import pytest
 from processes import run
 
-from dsm_native.shipping import pickling, symbols
+from dsm_native._tasks.shipping import pickling, symbols
 
 HEAD = """
 import dataclasses, functools, threading, typing

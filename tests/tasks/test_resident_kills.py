@@ -20,7 +20,7 @@ import dsm_native as dsm
 from dsm_native._native.primitives.sync import named_objects
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.sync import queues
-from dsm_native.residents import actor_records, ledger, registry, shared_parts
+from dsm_native._tasks.residents import actor_records, ledger, registry, shared_parts
 
 TIMEOUT_S = 120  # two intervals of the sweep that deletes what a killed submitter has left
 VICTIMS = ("submitter", "node", "keeper", "actor")

@@ -16,9 +16,9 @@ from processes import eventually, run
 import dsm_native as dsm
 from dsm_native._base import background
 from dsm_native._store.regions.hidden import cached_region
-from dsm_native.residents import finished, messages, registry, storage
-from dsm_native.residents.ledger import Call, Ledger, new_id, open_ledger
-from dsm_native.residents.shared_parts import PARTS, Part, SharedParts, split_body
+from dsm_native._tasks.residents import finished, messages, registry, storage
+from dsm_native._tasks.residents.ledger import Call, Ledger, new_id, open_ledger
+from dsm_native._tasks.residents.shared_parts import PARTS, Part, SharedParts, split_body
 
 TIMEOUT_S = 60
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 import dsm_native as dsm
-from dsm_native.shipping import tensors
+from dsm_native._tasks.shipping import tensors
 
 
 def test_only_memory_of_this_process_and_its_ancestors_counts_as_shared_on_purpose():

@@ -21,7 +21,7 @@ from processes import TIMEOUT_S, eventually, started
 
 import dsm_native as dsm
 from dsm_native._native.tasks.worker_channel import Task
-from dsm_native.tasks.payloads import Payloads
+from dsm_native._tasks.scheduling.payloads import Payloads
 
 
 class NumberedError(Exception):  # noqa: N818 - a task raises it

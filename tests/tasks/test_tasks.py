@@ -15,7 +15,7 @@ from processes import await_idle, eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.tasks.payload import rebuild_arrays
-from dsm_native.tasks.outcomes import RemoteTraceback
+from dsm_native._tasks.scheduling.outcomes import RemoteTraceback
 
 
 def add(a, b=0, *, c=0):

@@ -284,7 +284,7 @@ def test_a_child_submits_though_a_thread_of_its_parent_was_importing_for_that(sh
 import os, signal, sys, threading, dsm_native as dsm
 cluster = dsm.attach({shared.name!r})
 threading.Thread(target=cluster.submit, args=(abs, -1)).start()
-while "dsm_native.tasks.scheduler" not in sys.modules:
+while "dsm_native._tasks.scheduling.scheduler" not in sys.modules:
     pass
 if os.fork() == 0:
     signal.alarm(20)
@@ -308,7 +308,7 @@ sys.meta_path.insert(0, Recorder)
 assert cluster.submit(abs, -1).result(60) == 1
 assert cluster.map(lambda size: len(bytes(size)), [1 << 20]) == [1 << 20]
 assert cluster.executor().submit(bytes, 1 << 20).result(60) == bytes(1 << 20)
-print("dsm_native.tasks.scheduler" in guarded, unguarded)
+print("dsm_native._tasks.scheduling.scheduler" in guarded, unguarded)
 """
     assert subprocess.check_output([sys.executable, "-c", script], timeout=90) == b"True []\n"
 

@@ -16,8 +16,8 @@ import pytest
 from campaigns import choose_seed
 from processes import run
 
-from dsm_native.shipping.unchanged import COMPRESSED_BYTES_MAX, Memo
-from dsm_native.tasks import task_payloads
+from dsm_native._tasks.scheduling import task_payloads
+from dsm_native._tasks.shipping.unchanged import COMPRESSED_BYTES_MAX, Memo
 
 
 def test_a_reused_pickle_always_equals_a_new_one():
@@ -173,7 +173,7 @@ def test_classes_within_any_argument_are_not_pickled_again():
 
 SENTINELS = """
 import dataclasses, datetime, pathlib, sys, dsm_native as dsm
-from dsm_native.tasks.payloads import Payloads
+from dsm_native._tasks.scheduling.payloads import Payloads
 MISSING = "not known"
 ROWS = [MISSING] * 5000
 @dataclasses.dataclass

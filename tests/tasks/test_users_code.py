@@ -53,7 +53,7 @@ FIRST = """
 import dsm_native as dsm, signal, sys
 class Finder:
     def find_spec(name, *_):
-        if name == "dsm_native.tasks.scheduler":
+        if name == "dsm_native._tasks.scheduling.scheduler":
             signal.raise_signal(signal.SIGUSR1)
 signal.signal(signal.SIGUSR1, lambda *_: print(cluster.submit(abs, -1).result(20)))
 cluster = dsm.attach(sys.argv[1])

@@ -6,14 +6,14 @@
 # that it delays no other process.
 #
 # Between tasks (`inside` is 0), only the main thread reads. During a task, another thread may read,
-# so that subtasks can start (dsm_native.tasks.nesting). Checking `inside`, reading and deferring
+# so that subtasks can start (dsm_native._tasks.scheduling.nesting). Checking `inside`, reading and deferring
 # form one step without a thread switch. In a free-threaded build, that step takes the task lock
 # (task_lock.pyx), and a reply takes the endpoint's critical section.
 #
 # Each task has the surroundings that its sender has sent last. The main thread adopts them only
 # while no other task runs. Otherwise a task with different ones is declined or goes to a deputy.
 #
-# The endpoint of a deputy (dsm_native.tasks.deputies) shares the attempts of its node, but uses
+# The endpoint of a deputy (dsm_native._tasks.scheduling.deputies) shares the attempts of its node, but uses
 # none of its rings or counters.
 cimport cython
 from dsm_native._native.core cimport (

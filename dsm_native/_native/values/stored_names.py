@@ -36,6 +36,10 @@ MOVED = {
     "checkpoints": "_store.checkpoints",
     "health": "_store.health",
     "cache": "_store.cache",
+    "shipping": "_tasks.shipping",
+    "nodes": "_tasks.nodes",
+    "tasks": "_tasks.scheduling",
+    "residents": "_tasks.residents",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

@@ -37,6 +37,7 @@ from dsm_native._store.cache.waiting import run_locked
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.regions.region import Key, Value
 from dsm_native._store.sync.locks import Lock
+from dsm_native._tasks.nodes.lifetimes import ensure_guard
 from dsm_native.exceptions import (
     DSMError,
     KeyNotFoundError,
@@ -45,7 +46,6 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.nodes.lifetimes import ensure_guard
 
 if TYPE_CHECKING:
     from subprocess import Popen

@@ -75,7 +75,9 @@ def _is_worker() -> bool:
     return bool(
         multiprocessing.parent_process()
         or upstream.is_importing_main(multiprocessing.current_process())
-        or getattr(sys.modules.get("dsm_native.shipping.pickling"), "is_importing_on_node", bool)()
+        or getattr(
+            sys.modules.get("dsm_native._tasks.shipping.pickling"), "is_importing_on_node", bool
+        )()
         or _is_fork_server()
     )
 

@@ -1,0 +1,510 @@
+"""Sends one process's calls to actors, and receives the replies.
+
+The calls from this process to one actor are numbered, and the actor answers them in that order. A
+call that has no reply when a later one has started or was answered is therefore lost. So is a call
+whose process has died. After each restart the caller sends an empty call, which reveals a call that
+the actor took from its queue and never marked as started.
+
+A thread that waits for a result receives the replies itself, unless another thread does. The
+collector thread receives them for callbacks and for all other waiters.
+"""
+
+from __future__ import annotations
+
+import _queue
+import _thread
+import contextlib
+import os
+import pickle
+import sys
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from typing import Any, NoReturn, TypeVar
+
+from dsm_native._base.background import run_step
+from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.ending import ACTORS, is_asked
+from dsm_native._base.per_process import PerHandle, PerProcess
+from dsm_native._base.restart import describe_exit
+from dsm_native._base.threads import Thread, green
+from dsm_native._native import steady_time as time
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.values.pickles import get_pid
+from dsm_native._native.waiting import process_alive
+from dsm_native._store.regions.hidden import cached_region
+from dsm_native._tasks.nodes.status import ExitWatch, identify_process
+from dsm_native._tasks.residents import actor_records, messages, registry
+from dsm_native._tasks.residents.actor_records import CALL, LOST, PID_BITS, PROGRESS, REPLY
+from dsm_native._tasks.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
+from dsm_native._tasks.residents.registry import Resident
+from dsm_native._tasks.residents.shared_parts import SharedParts, is_large, split_body
+from dsm_native._tasks.residents.storage import discard, use_headroom
+from dsm_native._tasks.scheduling.callbacks import Calls
+from dsm_native._tasks.scheduling.future import TaskFuture
+from dsm_native._tasks.scheduling.inputs import Sources, fill_inputs, take_futures
+from dsm_native._values.arrays.shared_views import refer
+from dsm_native.exceptions import (
+    ClosedError,
+    DSMError,
+    ForkedError,
+    InitializerError,
+    QueueEmptyError,
+    UsageError,
+    WorkerLostError,
+)
+
+Result = TypeVar("Result")
+
+IDLE_S = 0.25  # between rounds of the collector while nothing waits for a reply
+# A queue retains the blocks that these items have filled. They then hold errors in a full store.
+_RESERVING_ITEMS = [bytes(7000)] * 3
+_NO_BODY: messages.Body = (b"", ())
+_CREATE_AGAIN = "its state is gone; create it again with Cluster.actor, or pass restart=True"
+serving: dict[str, int] = {}  # in an actor: its id, and the thread that runs its methods
+
+
+class ActorFuture(ResidentFuture[Result]):
+    """The `concurrent.futures.Future` of one call of an actor's method."""
+
+    _number = 0  # 0 until the call is sent
+
+    def __init__(self, link: Link, method: str) -> None:
+        super().__init__(link.caller.callbacks)
+        self._link, self._method = link, method
+        self._shared: list[Any] = []  # the memory to which the call refers
+
+    def _refer(self, value: Any) -> Any:
+        return refer(self._shared, value)
+
+    def _settle(self, kind: int, data: Any = None) -> None:
+        self._shared.clear()
+        super()._settle(kind, data)
+
+    def _poll(self) -> None:
+        self._link.caller.receive(self, 0.0)
+
+    def _watch(self) -> None:
+        self._link.caller.watch(self)
+
+    def _refuse_own_actor(self) -> None:
+        if serving.get(self._link.id) == _thread.get_ident() and not self.done():
+            raise UsageError(
+                f"cannot wait for {self._link.title}.{self._method}() in a method of that actor, "
+                "which runs one call at a time; call the method on self"
+            )
+
+    @property
+    def _waiters(self) -> list[Any]:
+        self._refuse_own_actor()
+        return super()._waiters
+
+    @_waiters.setter
+    def _waiters(self, waiters: list[Any]) -> None:
+        self._installed_waiters = waiters
+
+    def add_done_callback(self, fn: Callable[[futures.Future[Result]], object]) -> None:
+        """Call `fn(self)` in a background thread when the call finishes, or now if it has.
+
+        Args:
+            fn: The callback. Its exceptions go to `sys.unraisablehook`.
+        """
+        if serving and (asyncio := sys.modules.get("asyncio")) and asyncio._get_running_loop():
+            self._refuse_own_actor()  # this is how a coroutine waits
+        super().add_done_callback(fn)
+
+    def _await_until(self, deadline: float) -> None:
+        self._refuse_own_actor()
+        if not green():
+            self._link.caller.receive(self, deadline)
+        if self._state == "PENDING":
+            super()._await_until(deadline)
+
+    def running(self) -> bool:
+        """Return whether the actor has started the call and not finished it."""
+        return not self.done() and 0 < self._number == self._link.started()[0]
+
+    def cancel(self) -> bool:
+        """Cancel the call if the actor has not started it.
+
+        Returns:
+            True if the call is cancelled, False if it is running or has finished.
+        """
+        if not self.done():
+            self._link.cancel(self)
+        return self.cancelled()
+
+    def interrupt(self, force: bool = False) -> NoReturn:
+        """Raise UsageError, because an interrupted method could leave its object half changed."""
+        raise UsageError(
+            f"cannot interrupt {self._link.title}.{self._method}(): an actor's call runs to its "
+            "end; use cancel() for a queued call, or stop_actor()"
+        )
+
+    def __reduce__(self) -> NoReturn:
+        raise UsageError(
+            "cannot pickle the future of an actor's call: only a direct argument is replaced by "
+            "its result; pass each future as an argument of its own, or pass future.result()"
+        )
+
+
+class Link:
+    """The calls from this process to one actor."""
+
+    def __init__(self, caller: Caller, key: str, actor_id: str, title: str) -> None:
+        self.caller, self.key, self.id, self.title = caller, key, actor_id, title
+        self._handle = caller.handle
+        self._records = cached_region(self._handle, registry.RECORDS)
+        self._progress = cached_region(self._handle, PROGRESS)
+        self._progress_key = caller.identity + bytes.fromhex(actor_id)
+        self._queue = actor_records.queue_of(self._handle, bytes.fromhex(actor_id))
+        self._lock = _thread.RLock()  # makes the order of numbers that of the queue
+        self._number = 0
+        self.sent: deque[ActorFuture[Any]] = deque()
+        # Calls that wait for a future among their arguments, and the calls that follow them.
+        self._held: deque[tuple[ActorFuture[Any], Sources, messages.Body]] = deque()
+        self._starts = 0  # of the actor, when the last empty call was sent
+        self._fields: Any = None  # the actor's record, when it was last found usable
+        self._watches: deque[ExitWatch] = deque(maxlen=2)  # of its latest processes
+
+    def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
+        """Send a call, or hold it until the futures among the arguments are done."""
+        if (fields := self._records.get(self.key)) != self._fields or fields is None:
+            if error := self._find_error(fields and Resident(*fields)):
+                raise error
+            self._fields = fields
+            self._watch_process(Resident(*fields))
+        future: ActorFuture[Any] = ActorFuture(self, method)
+        values = (*args, *kwargs.values()) if kwargs else args
+        sources: Sources = {}
+        if not (is_plain := messages.ATOMS.issuperset(map(type, values))):
+            sources, args, kwargs = take_futures(args, kwargs)
+        body = messages.encode(self._handle, (method, args, kwargs), is_plain, future._refer)
+        with self._lock:
+            if not sources and not self._held:
+                self._send(future, body)
+                return future
+            # The caller may change its arrays meanwhile.
+            self._held.append((future, sources, (body[0], [bytearray(one) for one in body[1]])))
+        try:
+            for source in sources:
+                if type(source) is TaskFuture and not source.done():
+                    source._scheduler.check_process()
+                source.add_done_callback(self._send_held)
+        except BaseException as error:  # otherwise all later calls would wait behind this one
+            future._settle(ERROR, error)
+            self._send_held()
+            raise
+        return future
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether any call is held or unanswered."""
+        return bool(self._held or self.sent)
+
+    def _send(self, future: ActorFuture[Any], body: messages.Body) -> None:
+        self._number = future._number = self._number + 1
+        try:
+            self.sent.append(future)
+            head = CALL.pack(self.caller.identity, future._number)
+            if len(self.sent) > 1 and is_large(body):  # a single call has nothing to share
+                self._send_shared(head, body)
+            else:
+                self._queue.put(messages.join(head, body))
+        except BaseException as error:
+            future._settle(ERROR, error)
+            raise
+
+    def _send_shared(self, head: bytes, body: messages.Body) -> None:
+        parts, holder = SharedParts(self._handle), head + bytes.fromhex(self.id)
+        references = parts.retain(holder, split_body(body))
+        try:
+            self._queue.put((head + pickle.dumps((references, len(body[1])), 5), None))
+        except DSMError:
+            parts.release(holder)
+            raise
+
+    def _send_held(self, _input: object = None) -> None:
+        """Send the held calls in order, up to the first one that still lacks an argument."""
+        while True:
+            try:
+                entry = future, sources, body = self._held[0]
+            except IndexError:
+                return
+            try:
+                if sources and future._state == "PENDING":
+                    # A failure counts at once, even if another argument is unfinished.
+                    inputs = [(one.result(), sources[one]) for one in sources if one.done()]
+                    if len(inputs) < len(sources):
+                        return
+                    call = _CallWithInputs(body, inputs)
+                    body = messages.encode(self._handle, call)
+            except futures.CancelledError:
+                future._settle(CANCELLED)
+            except BaseException as error:
+                future._settle(ERROR, error)
+            with self._lock, contextlib.suppress(DSMError):  # the future reports it
+                if self._held and self._held[0] is entry:
+                    self._held.popleft()
+                    if future._state == "PENDING":
+                        self._send(future, body)
+
+    def started(self) -> tuple[int, int]:
+        """Return the number of the latest call that has started, and the pid that started it."""
+        return divmod(int(self._progress.get(self._progress_key, 0)), 1 << PID_BITS)
+
+    def cancel(self, future: ActorFuture[Any]) -> None:
+        """Cancel a call if it has not started."""
+        with self._lock:
+            number = future._number
+            if not number:
+                future._settle(CANCELLED)
+        if not number:
+            self._send_held()
+            return
+        mark = self._progress_key, number
+        use_headroom(self._handle, self._progress.put, mark, True)
+        # The actor records the start and then looks for the mark, so one side sees the other.
+        if self.started()[0] < number or not discard(self._progress, mark):
+            future._settle(CANCELLED)
+
+    def deliver(self, number: int, kind: int, data: Any) -> None:
+        """Complete a call and fail the unanswered ones before it. Safe to repeat."""
+        sent = self.sent
+        while sent and sent[0]._number <= number:
+            future = sent[0]
+            if future._number == number and kind != LOST:
+                future._settle(kind, data)
+            elif future._state == "PENDING":
+                pid = int(data) if future._number == number else 0
+                future._settle(ERROR, self._lost(future, pid))
+            if sent and sent[0] is future:
+                sent.popleft()
+
+    def _watch_process(self, record: Resident) -> None:
+        if not self._watches or self._watches[-1].process != record.process:
+            self._watches.append(ExitWatch(record.process))
+
+    def _describe_exit(self, pid: int) -> str:
+        def read_record() -> int | None:
+            record, _ = registry.read(self._handle, self.key)
+            return None if record is None else dict(record.exits).get(pid)
+
+        watches = {watch.process[0]: watch for watch in self._watches.copy()}
+        watch = watches.get(pid) or ExitWatch(identify_process(pid))
+        return describe_exit(watch.await_code(read_record))
+
+    def _lost(self, future: ActorFuture[Any], pid: int) -> WorkerLostError:
+        ending = self._describe_exit(pid) if pid else ""
+        cause = f" (pid {pid}; {ending})" if ending else ""
+        record, _ = registry.read(self._handle, self.key)
+        remedy = "the actor restarts, so repeat the call if that is safe"
+        return WorkerLostError(
+            f"the call of {self.title}.{future._method}() was lost: the actor's process ended "
+            f"during it{cause}; {remedy if record and record.restarts else _CREATE_AGAIN}",
+            pid=pid,
+            ending=ending,
+        )
+
+    def _find_error(self, record: Resident | None) -> DSMError | None:
+        """Return the reason that the actor will run no more calls, if there is one."""
+        if record is None or record.id != self.id or is_asked(self._handle, ACTORS):
+            return ClosedError(
+                f"cannot call the actor of {self.title}: it was stopped, or its creator has "
+                "exited; create it again with Cluster.actor"
+            )
+        if record.failure is not None:
+            return InitializerError(
+                f"cannot call the actor of {self.title}: it could not be restarted; create it "
+                f"again with Cluster.actor. The cause:\n{record.failure[1]}"
+            )
+        if record.is_lost:
+            pid = record.process[0]
+            ending = self._describe_exit(pid)
+            cause = f" (pid {pid}; {ending})" if ending else ""
+            return WorkerLostError(
+                f"cannot call the actor of {self.title}: its process has ended{cause}; "
+                f"{_CREATE_AGAIN}",
+                pid=pid,
+                ending=ending,
+            )
+        return None
+
+    def check(self) -> None:
+        """Restart a dead actor, and fail the calls that it will never answer."""
+        actor_records.try_supervise(self._handle, self.key, is_awaited=True)
+        record, _ = registry.read(self._handle, self.key)
+        number, pid = self.started()
+        error = self._find_error(record)
+        is_dead = record is None or pid != record.process[0] or not process_alive(*record.process)
+        self.caller.drain()  # it holds all replies that preceded the observations above
+        if isinstance(error, WorkerLostError) and number:
+            self.deliver(number, LOST, pid)
+        if error is not None or record is None:
+            self.fail_all(error or ClosedError())
+            if record is None or record.id != self.id:
+                self.caller.links.pop(self.id, None)
+            self._fields = None
+            actor_records.delete_queue(self._queue)
+            return
+        if is_dead and number and registry.read(self._handle, self.key)[0] == record:
+            self.deliver(number, LOST, pid)
+        self._watch_process(record)
+        if record.starts != self._starts:
+            with self._lock:
+                self._send(ActorFuture(self, ""), _NO_BODY)
+            self._starts = record.starts
+
+    def fail_all(self, error: BaseException) -> None:
+        """Fail all unfinished calls."""
+        with self._lock:
+            unfinished = [*self.sent.copy(), *(entry[0] for entry in self._held)]
+            self.sent.clear()
+            self._held.clear()
+        for future in unfinished:
+            future._settle(ERROR, error)
+
+
+class _CallWithInputs:
+    """Unpickles as a call that was pickled earlier, with the results of its futures inserted."""
+
+    def __init__(self, body: messages.Body, inputs: list[tuple[Any, Any]]) -> None:
+        self._arguments = *body, inputs
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _insert_inputs, self._arguments
+
+
+def _insert_inputs(data: bytes, buffers: Any, inputs: list[tuple[Any, Any]]) -> tuple[Any, ...]:
+    method, args, kwargs = pickle.loads(data, buffers=buffers)
+    return method, *fill_inputs(args, kwargs, inputs)
+
+
+class Caller:
+    """This process's queue of replies, and its links to the actors of one cluster."""
+
+    def __init__(self, handle: Handle) -> None:
+        self.handle, self.pid = handle, os.getpid()
+        self.identity = actor_records.new_identity()
+        self.callbacks = Calls()
+        self.links: dict[str, Link] = {}  # by actor id
+        cached_region(handle, PROGRESS).put(self.identity, True)
+        self._replies = actor_records.queue_of(handle, self.identity)
+        for item in _RESERVING_ITEMS:
+            self._replies.put(item)
+        for _ in _RESERVING_ITEMS:
+            self._replies.get()
+        self._spinner = messages.Spinner(self._replies)
+        self._receiving = _thread.RLock()  # a signal handler may wait for a call too
+        self._arrived: deque[Any] = deque()
+        self._check_at = 0.0
+        self._watched: _queue.SimpleQueue[ActorFuture[Any]] = _queue.SimpleQueue()
+        Thread(self._collect, name="dsm actor replies", ends=True).start()
+
+    def _check_process(self) -> None:
+        if self.pid != get_pid():
+            raise ForkedError(
+                f"cannot wait for the actor's call in process {os.getpid()}: it was made before "
+                "the fork, and only the parent receives its result; call again in this process"
+            )
+
+    def watch(self, future: ActorFuture[Any]) -> None:
+        """Have the collector receive replies until this future is done."""
+        self._check_process()
+        self._watched.put(future)
+
+    def receive(self, future: ActorFuture[Any] | None, deadline: float) -> bool:
+        """Receive replies until the future is done, or the deadline has passed and none is left.
+
+        Returns:
+            False if another thread is receiving.
+        """
+        self._check_process()
+        acquired: list[bool] = []
+        try:
+            # Compiled calls, so that no interrupt comes between acquiring and recording it.
+            acquired.extend(map(self._receiving.acquire, (False,)))
+            while acquired[0] and (future is None or future._state == "PENDING"):
+                now = time.monotonic()
+                if now >= self._check_at:
+                    self._check_at = now + SLICE_S
+                    self._check_links()
+                elif not self._receive_one(min(SLICE_S, deadline - now)) and now >= deadline:
+                    break
+        except ClosedError:
+            error = ClosedError(f"cluster {self.handle.name!r} was closed before the call was done")
+            for link in list(self.links.values()):
+                link.fail_all(error)
+            if future is not None:
+                future._settle(ERROR, error)
+        finally:
+            if acquired and acquired[0]:
+                self._receiving.release()
+        return acquired[0]
+
+    def _check_links(self) -> None:
+        for link in list(self.links.values()):
+            if link.has_calls:
+                run_step(self.handle, f"check the calls of {link.key!r}", link.check)
+
+    def _receive_one(self, seconds: float) -> bool:
+        """Deliver one reply. Return False if none arrives in time."""
+        arrived = self._arrived
+        if not arrived:
+            receipt = map(self._replies.get, (seconds > 0,), (max(0.0, seconds),))
+            if seconds > 0:
+                self._spinner.spin()
+            try:  # as above, an interrupt cannot lose the reply
+                arrived.extend(receipt)
+            except QueueEmptyError:
+                return False
+        item = arrived[0]
+        data, buffers = messages.split(item)
+        actor, number, kind = REPLY.unpack_from(data)
+        if (link := self.links.get(actor.hex())) is not None:
+            body = memoryview(data)[REPLY.size :]
+            link.deliver(number, kind, (body, buffers) if kind == RESULT else body)
+        if arrived and arrived[0] is item:
+            arrived.popleft()
+        return True
+
+    def drain(self) -> None:
+        """Deliver the replies that have arrived. The caller must be the receiving thread."""
+        for _ in range(len(self._arrived) + self._replies.qsize()):
+            self._receive_one(0.0)
+
+    def _collect(self) -> None:
+        while True:
+            is_closed, future = self.handle.closed, None
+            with contextlib.suppress(_queue.Empty):
+                future = self._watched.get(timeout=0 if is_closed else IDLE_S)
+            if future is not None and future._state != "PENDING":
+                continue
+            links = list(self.links.values())
+            if future is not None or is_closed or any(link.has_calls for link in links):
+                with self._receiving:
+                    until = 0.0 if future is None else time.monotonic() + IDLE_S
+                    run_step(
+                        self.handle, "receive the replies of actors", self.receive, future, until
+                    )
+            if future is not None:
+                self._watched.put(future)  # at the end, so that it retains no finished future
+            elif is_closed:
+                return
+
+
+def link_to(handle: Handle, key: str, actor_id: str, title: str) -> Link:
+    """Return this process's link to an actor."""
+    with _linking.get():
+        caller = _callers.get(handle)
+        link = caller.links.get(actor_id)
+        if link is None:
+            for other in list(caller.links.values()):
+                if not other.has_calls and other.key not in other._records:
+                    caller.links.pop(other.id, None)  # its actor was removed
+            link = caller.links[actor_id] = Link(caller, key, actor_id, title)
+        return link
+
+
+_callers = PerHandle(Caller)
+_linking = PerProcess(_thread.RLock)

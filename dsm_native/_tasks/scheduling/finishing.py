@@ -1,0 +1,83 @@
+"""Waits for the submitted tasks when a program closes a cluster or exits.
+
+The wait covers the tasks of `Cluster.submit` and of executors that exist at its start, so a thread
+that keeps submitting cannot prolong it. The program has given up on a task whose `result` has timed
+out. After an exception or Ctrl-C, nothing waits, and the tasks end with their scheduler.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from typing import Any
+
+from dsm_native._native import upstream
+from dsm_native._store import attached
+from dsm_native._tasks.scheduling.scheduler import Scheduler, unfinished
+from dsm_native._tasks.scheduling.submitter import executors
+from dsm_native.exceptions import ClosedError
+
+_interrupted: set[int] = set()  # the pid of this process, once Ctrl-C has ended a wait at its exit
+
+
+def finish_tasks(scheduler: Scheduler) -> None:
+    """Wait for the tasks of a scheduler's executors, and for those of `Cluster.submit`.
+
+    A worker omits the latter, because its own node may have them. Calls of `Cluster.map` in other
+    threads get ClosedError.
+    """
+    if scheduler.foreign:
+        return
+    own = [one for one in list(executors.get()) if one.scheduler is scheduler]
+    submitters = own if attached.own() is not None else [*own, *scheduler.submitters]
+    futures = [future for one in submitters for future in one.futures.copy()]
+    awaited = [future for future in futures if not future._has_timed_out]
+    maps = [results for one in own for results in one.maps.copy()]
+
+    def is_finished() -> bool:
+        for _ in range(len(awaited)):
+            if not awaited[-1].done():
+                return False
+            awaited.pop()
+        return not any(results.missing for results in maps)
+
+    if not is_finished():
+        for future in futures:
+            if future._has_timed_out:  # the other tasks may need its node
+                future.interrupt(force=True)
+        with contextlib.suppress(ClosedError):  # the stop of the cluster has ended all tasks
+            scheduler.wait_until(is_finished, None)
+            for submitter in submitters:
+                submitter.callbacks.close()
+
+
+def is_exit_normal() -> bool:
+    """Return False if this process exits because of an exception or Ctrl-C."""
+    is_interactive = hasattr(sys, "ps1") or sys.flags.inspect  # the session has survived its errors
+    has_failed = not is_interactive and getattr(sys, "last_value", None) is not None
+    return not has_failed and os.getpid() not in _interrupted
+
+
+def _finish_before_exit() -> None:
+    """Wait while the program's threads, temporary files and log handlers still exist."""
+    submitters = list(executors.get())
+    for submitter in submitters:
+        submitter.shutdown(wait=False)
+    if not is_exit_normal():
+        return
+    clusters: list[Any] = attached.clusters()
+    try:
+        for cluster in clusters:
+            cluster._finish_tasks()
+        for scheduler in unfinished | {submitter.scheduler for submitter in submitters}:
+            finish_tasks(scheduler)
+        for submitter in submitters:
+            submitter.callbacks.close()
+    except KeyboardInterrupt:
+        _interrupted.add(os.getpid())
+        raise
+
+
+upstream.call_before_threads_are_joined(_finish_before_exit)
+attached.before_child_closes.append(_finish_before_exit)
