@@ -81,6 +81,13 @@ if TYPE_CHECKING:
     from dsm_native import mp as mp
     from dsm_native import scale as scale
     from dsm_native import stores
+    from dsm_native._etcd.application import Application as Application
+    from dsm_native._etcd.counter import EtcdCounter as EtcdCounter
+    from dsm_native._etcd.lock import EtcdLock as EtcdLock
+    from dsm_native._etcd.near import NearRegion as NearRegion
+    from dsm_native._etcd.queue import EtcdQueue as EtcdQueue
+    from dsm_native._etcd.region import EtcdRegion as EtcdRegion
+    from dsm_native._etcd.url import EtcdURL
     from dsm_native._native.cluster.ring import HashRing
     from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
     from dsm_native._native.parsing import AnyPath, Count, Duration, Size
@@ -139,13 +146,6 @@ if TYPE_CHECKING:
     from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
     from dsm_native.cluster.restore import VerifyReport, restore, verify
     from dsm_native.dashboard.server import Dashboard as Dashboard
-    from dsm_native.etcd.application import Application as Application
-    from dsm_native.etcd.counter import EtcdCounter as EtcdCounter
-    from dsm_native.etcd.lock import EtcdLock as EtcdLock
-    from dsm_native.etcd.near import NearRegion as NearRegion
-    from dsm_native.etcd.queue import EtcdQueue as EtcdQueue
-    from dsm_native.etcd.region import EtcdRegion as EtcdRegion
-    from dsm_native.etcd.url import EtcdURL
     from dsm_native.exceptions import (
         InitializerError,
         QueueEmptyError,
@@ -301,13 +301,13 @@ _EXPORTS = (
     ("_store.checkpoints.saved", False, "SavedCheckpoint SavedObject"),
     ("cluster.restore", False, "VerifyReport restore verify"),
     ("dashboard.server", False, "Dashboard"),
-    ("etcd.application", False, "Application"),
-    ("etcd.counter", False, "EtcdCounter"),
-    ("etcd.lock", False, "EtcdLock"),
-    ("etcd.near", False, "NearRegion"),
-    ("etcd.queue", False, "EtcdQueue"),
-    ("etcd.region", False, "EtcdRegion"),
-    ("etcd.url", False, "EtcdURL"),
+    ("_etcd.application", False, "Application"),
+    ("_etcd.counter", False, "EtcdCounter"),
+    ("_etcd.lock", False, "EtcdLock"),
+    ("_etcd.near", False, "NearRegion"),
+    ("_etcd.queue", False, "EtcdQueue"),
+    ("_etcd.region", False, "EtcdRegion"),
+    ("_etcd.url", False, "EtcdURL"),
     ("exceptions", False, "InitializerError QueueEmptyError QueueFullError TaskTimeoutError"),
     ("exceptions", False, "WorkerLostError"),
     ("_store.health.detection", False, "Detection"),

@@ -19,7 +19,7 @@ HOMES = {
     "_store.cache.cache": "reattach_cache",
     "_store.cache.memoize": "_Place",
     "cluster.opening": "_reattach_opened",
-    "etcd.application": "_region_again arrive",
+    "_etcd.application": "_region_again arrive",
     "managed.dicts": "DictProxy",
     "managed.lists": "ListProxy",
     "managed.proxy": "_reattach_proxy",

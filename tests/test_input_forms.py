@@ -29,9 +29,9 @@ from processes import await_removal, fresh_name, run
 import dsm_native as dsm
 from dsm_native import Manager, Pool, chaos, prometheus, testing
 from dsm_native._base import stale_segments
+from dsm_native._etcd.access import Access
+from dsm_native._etcd.application import parse as parse_address
 from dsm_native._native.parsing import parse_seconds, parse_size
-from dsm_native.etcd.access import Access
-from dsm_native.etcd.application import parse as parse_address
 from dsm_native.joblib_backend import ClusterBackend
 from dsm_native.testing.scenario import rewritten
 

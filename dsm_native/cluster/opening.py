@@ -46,10 +46,10 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
+    from dsm_native._etcd.application import Application
+    from dsm_native._etcd.url import EtcdURL
     from dsm_native._store.checkpoints.request import SavingRequest
     from dsm_native._store.health.detection import Detection
-    from dsm_native.etcd.application import Application
-    from dsm_native.etcd.url import EtcdURL
 
 RETRY_S = 0.001
 CHECKPOINT_LOCK = "\0checkpoints"  # held by the process that takes the periodic checkpoints
@@ -380,7 +380,7 @@ def _join_saving(cluster: OpenedCluster, saving: SavingRequest | None) -> None:
 
 
 def _open_etcd(url: str, lock_timeout: float, host: str | None, **settings: Any) -> Application:
-    from dsm_native.etcd import application
+    from dsm_native._etcd import application
 
     open_host = partial(open, lock_timeout=lock_timeout, **settings)
     return application.open_application(url, lock_timeout, host, open_host)

@@ -25,6 +25,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from dsm_native._base.notes import note_item
+from dsm_native._etcd.application import observe_revisions, observed_revisions, opened_applications
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.tasks.call_meter import Metered
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
@@ -33,7 +34,6 @@ from dsm_native._tasks.scheduling.item_types import check_for
 from dsm_native._tasks.scheduling.outcomes import failure
 from dsm_native._tasks.shipping.namespaces import Afresh
 from dsm_native._tasks.shipping.pickling import Extension, pickled
-from dsm_native.etcd.application import observe_revisions, observed_revisions, opened_applications
 from dsm_native.scale.messages import ATOMS, Retained, Stored, decode, decode_outcome, encode_result
 from dsm_native.scale.meters import Address, mark_chunk, open_record
 from dsm_native.scale.parcels import load_stored

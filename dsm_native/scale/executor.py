@@ -22,6 +22,7 @@ from dsm_native._base.progress import Bar
 from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_count, check_name
 from dsm_native._base.worker_defaults import deliver_records, describe_logging
+from dsm_native._etcd.application import observed_revisions
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._tasks.scheduling.broadcasts import Broadcasts
@@ -30,7 +31,6 @@ from dsm_native._tasks.scheduling.maps import rows_of
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.global_generators import note_initializer
 from dsm_native._tasks.shipping.pickling import pickle_for_host
-from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.encoding import (
     CALLS_MAX,

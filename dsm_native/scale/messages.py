@@ -18,12 +18,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from dsm_native._etcd.application import observe_revisions, observed_revisions
 from dsm_native._native.open_items import note_failure
 from dsm_native._tasks.scheduling.outcomes import failure, failure_of
 from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
 from dsm_native._tasks.shipping.packing import Parts, pack, split_value, unpack
 from dsm_native._tasks.shipping.pickling import pickled
-from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.scale.boards import OpenBoard
 from dsm_native.scale.local_handles import (
     MARK,

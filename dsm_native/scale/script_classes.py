@@ -13,9 +13,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from dsm_native._etcd.application import is_pickle_allowed
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.shipping.pickling import MAIN
-from dsm_native.etcd.application import is_pickle_allowed
 from dsm_native.scale.encoding import Needs
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred

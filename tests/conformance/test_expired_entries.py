@@ -11,7 +11,7 @@ import pytest
 from mapping_kinds import MANUAL, kinds_with
 
 import dsm_native as dsm
-from dsm_native.etcd import expiry
+from dsm_native._etcd import expiry
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from etcd_proxy import Proxy
 from processes import fresh_name
 
 import dsm_native as dsm
-from dsm_native.etcd import gateway
+from dsm_native._etcd import gateway
 
 # Those modules test the behavior of regions. The same tests run here over etcd.
 sys.path.append(str(Path(__file__).parent.parent / "regions"))

@@ -17,7 +17,7 @@ from children import Child
 from processes import await_removal, environment, eventually, fresh_name, started
 
 import dsm_native as dsm
-from dsm_native.etcd import leases, lock, receipts
+from dsm_native._etcd import leases, lock, receipts
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from etcd_members import ETCD, free_ports
 from processes import eventually, fresh_name
 
 import dsm_native as dsm
+from dsm_native._etcd.keyspace import prefix_range, to_base64
 from dsm_native.cli import service
-from dsm_native.etcd.keyspace import prefix_range, to_base64
 
 ALL_KEYS = {"permType": "READWRITE", "key": to_base64(b"shop/"), "range_end": to_base64(b"shop0")}
 ID_KEY = {"permType": "READWRITE", "key": to_base64(b"dsm_native.id")}

@@ -18,7 +18,7 @@ def closing(direct):
 
 @pytest.fixture(autouse=True)
 def slow_etcd_is_tolerated(monkeypatch):
-    monkeypatch.setattr("dsm_native.etcd.leases.REQUEST_S", 60)
+    monkeypatch.setattr("dsm_native._etcd.leases.REQUEST_S", 60)
 
 
 def test_close_releases_a_lock_that_is_being_acquired(direct, closing, monkeypatch):
@@ -59,7 +59,7 @@ def test_no_lock_or_item_is_acquired_during_close(direct, closing, monkeypatch):
 EXIT = """
 import atexit, sys, threading
 atexit.register(lambda: (lock.acquire(), lock.release(), print("usable")))
-import dsm_native as dsm, dsm_native.etcd.leases as leases
+import dsm_native as dsm, dsm_native._etcd.leases as leases
 leases.REQUEST_S = 60
 shop = dsm.open(sys.argv[1], lock_timeout=60)
 lock, jobs, ready = shop.lock("a"), shop.queue("jobs", acknowledge=True), threading.Event()

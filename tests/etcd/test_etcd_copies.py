@@ -11,9 +11,9 @@ from etcd_members import etcd, free_ports
 from processes import await_removal, eventually, expect_line, fresh_name, started
 
 import dsm_native as dsm
+from dsm_native._etcd.follower import replica_name
+from dsm_native._etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native._native.regions.mirror import encoded_key
-from dsm_native.etcd.follower import replica_name
-from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from etcd_members import free_ports
 from processes import fresh_name
 
 import dsm_native as dsm
-from dsm_native.etcd.gateway import Gateway
+from dsm_native._etcd.gateway import Gateway
 
 
 @contextlib.contextmanager

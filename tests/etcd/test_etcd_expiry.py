@@ -10,8 +10,8 @@ import pytest
 from processes import eventually, fresh_name
 
 import dsm_native as dsm
-from dsm_native.etcd import expiry, follower
-from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
+from dsm_native._etcd import expiry, follower
+from dsm_native._etcd.keyspace import encode_key, encode_value, to_base64
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ import pytest
 from processes import fresh_name
 
 import dsm_native as dsm
+from dsm_native._etcd import follower
+from dsm_native._etcd.application import observe_revisions
+from dsm_native._etcd.gateway import Gateway
 from dsm_native._native.regions.mirror import PARTIAL
-from dsm_native.etcd import follower
-from dsm_native.etcd.application import observe_revisions
-from dsm_native.etcd.gateway import Gateway
 
 
 @pytest.fixture(scope="module")

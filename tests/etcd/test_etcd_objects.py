@@ -17,9 +17,9 @@ from children import Child
 from processes import fresh_name
 
 import dsm_native as dsm
+from dsm_native._etcd.application import Application
+from dsm_native._etcd.queue import EtcdQueue
 from dsm_native._native.primitives.queue import QueueCore
-from dsm_native.etcd.application import Application
-from dsm_native.etcd.queue import EtcdQueue
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ from etcd_proxy import lose_reply, lose_request
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.etcd import receipts
-from dsm_native.etcd.keyspace import prefix_range
+from dsm_native._etcd import receipts
+from dsm_native._etcd.keyspace import prefix_range
 
 
 def list_receipts(shop):
@@ -114,7 +114,7 @@ def test_request_of_a_signal_handler_does_not_take_the_pending_reply(direct, mon
         return receive(*arguments)
 
     expected = [region._find(key, None) for key in ("inner", "outer")]
-    monkeypatch.setattr("dsm_native.etcd.gateway._is_dropped", lambda _: False)  # no reply yet
+    monkeypatch.setattr("dsm_native._etcd.gateway._is_dropped", lambda _: False)  # no reply yet
     monkeypatch.setattr(gateway, "_receive", interrupt)
     found.append(region._find("outer", None))
     assert found == expected

@@ -9,8 +9,8 @@ from processes import fresh_name
 from test_etcd_errors import failing_member
 
 import dsm_native as dsm
+from dsm_native._etcd.gateway import Gateway
 from dsm_native._native.regions.mirror import LOADING, PARTIAL
-from dsm_native.etcd.gateway import Gateway
 
 on_read = []
 

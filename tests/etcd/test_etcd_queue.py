@@ -17,8 +17,8 @@ from etcd_proxy import lose_reply
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.etcd import items, leases, queue_waits
-from dsm_native.etcd.keyspace import from_base64, prefix_range, split_key
+from dsm_native._etcd import items, leases, queue_waits
+from dsm_native._etcd.keyspace import from_base64, prefix_range, split_key
 
 
 def list_keys(shop, start=b""):

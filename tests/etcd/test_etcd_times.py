@@ -15,7 +15,7 @@ import pytest
 from processes import TIMEOUT_S, eventually, fresh_name
 
 import dsm_native as dsm
-from dsm_native.etcd.leases import Leases
+from dsm_native._etcd.leases import Leases
 
 
 def test_last_close_releases_locks(application):

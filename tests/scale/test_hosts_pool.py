@@ -171,7 +171,7 @@ def test_each_call_sees_the_etcd_revision_of_its_submitter(pool, monkeypatch):
     monkeypatch.setattr("dsm_native.scale.executor.observed_revisions", lambda: [*seen.items()])
 
     def read(item):
-        from dsm_native.etcd.application import _received_revisions
+        from dsm_native._etcd.application import _received_revisions
 
         return item, _received_revisions["unopened"]
 

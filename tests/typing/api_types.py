@@ -15,10 +15,10 @@ from typing import Any, assert_type
 import numpy as np
 
 import dsm_native as dsm
+from dsm_native._etcd.application import Application
 from dsm_native._tasks.residents.actor_calls import ActorFuture
 from dsm_native._tasks.residents.actors import Actor
 from dsm_native._tasks.scheduling.future import TaskFuture
-from dsm_native.etcd.application import Application
 from dsm_native.scale import HostsExecutor
 
 

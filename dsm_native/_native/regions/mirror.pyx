@@ -1,4 +1,4 @@
-# The host's replica of regions that are stored in etcd (dsm_native/etcd/): its readers, and the
+# The host's replica of regions that are stored in etcd (dsm_native/_etcd/): its readers, and the
 # single writer that follows etcd.
 #
 # Each value ends with its etcd revision. Shared words record the replica's progress. A read checks
@@ -200,7 +200,7 @@ cdef class Watermark(SyncCore):
 
 
 cdef class MirrorReader(RegionReader):
-    """Reads of the host's replica of a region. See `dsm_native.etcd.region.NearRegion`."""
+    """Reads of the host's replica of a region. See `dsm_native._etcd.region.NearRegion`."""
 
     cdef Watermark mark
     cdef str subject

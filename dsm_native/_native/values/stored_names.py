@@ -40,6 +40,7 @@ MOVED = {
     "nodes": "_tasks.nodes",
     "tasks": "_tasks.scheduling",
     "residents": "_tasks.residents",
+    "etcd": "_etcd",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm_native._base.validation import check_seconds
-from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
+from dsm_native._etcd.gateway import REQUEST_S, GoneError, seconds_left
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,
@@ -23,7 +23,7 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
-    from dsm_native.etcd.gateway import Gateway
+    from dsm_native._etcd.gateway import Gateway
 
 PROCESS_LEASE_S = 10
 RENEWALS = 3  # per TTL

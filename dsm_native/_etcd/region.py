@@ -14,16 +14,8 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_lock_timeout, redact
-from dsm_native._native import steady_time as time
-from dsm_native._native.parsing import Count, Duration
-from dsm_native._native.regions.mapping_arguments import plain_amount
-from dsm_native._native.regions.pending_writes import complete_pending, watch_reads
-from dsm_native._native.regions.prefixes import Prefix
-from dsm_native._store.regions.counters import add_to_counter, fits_counter
-from dsm_native._store.regions.region import Key, Value
-from dsm_native._store.regions.transaction import RETRIES, Result, pause, transact
-from dsm_native.etcd.expiry import grant_lease, remove_overdue
-from dsm_native.etcd.gateway import (
+from dsm_native._etcd.expiry import grant_lease, remove_overdue
+from dsm_native._etcd.gateway import (
     REQUEST_S,
     UNCHANGED,
     CompactedError,
@@ -32,7 +24,7 @@ from dsm_native.etcd.gateway import (
     UnansweredError,
     seconds_left,
 )
-from dsm_native.etcd.keyspace import (
+from dsm_native._etcd.keyspace import (
     OPERATIONS_MAX,
     VALUE_BYTES_MAX,
     check_version,
@@ -46,9 +38,17 @@ from dsm_native.etcd.keyspace import (
     version_condition,
     versions_of,
 )
-from dsm_native.etcd.lock import EtcdLock, LockHold
-from dsm_native.etcd.reader import EtcdReader
-from dsm_native.etcd.transaction import EtcdTransaction
+from dsm_native._etcd.lock import EtcdLock, LockHold
+from dsm_native._etcd.reader import EtcdReader
+from dsm_native._etcd.transaction import EtcdTransaction
+from dsm_native._native import steady_time as time
+from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.regions.mapping_arguments import plain_amount
+from dsm_native._native.regions.pending_writes import complete_pending, watch_reads
+from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._store.regions.counters import add_to_counter, fits_counter
+from dsm_native._store.regions.region import Key, Value
+from dsm_native._store.regions.transaction import RETRIES, Result, pause, transact
 from dsm_native.exceptions import (
     DSMError,
     KeyNotFoundError,

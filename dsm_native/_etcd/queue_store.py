@@ -30,11 +30,10 @@ from functools import partial
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._store.sync.locks import agree
-from dsm_native.etcd.contention import Turnstile, pace_attempts
-from dsm_native.etcd.expiry import Pair, list_pairs
-from dsm_native.etcd.gateway import GoneError
-from dsm_native.etcd.keyspace import (
+from dsm_native._etcd.contention import Turnstile, pace_attempts
+from dsm_native._etcd.expiry import Pair, list_pairs
+from dsm_native._etcd.gateway import GoneError
+from dsm_native._etcd.keyspace import (
     delete_request,
     from_base64,
     prefix_range,
@@ -44,10 +43,11 @@ from dsm_native.etcd.keyspace import (
     to_base64,
     version_condition,
 )
+from dsm_native._store.sync.locks import agree
 from dsm_native.exceptions import NotOwnerError, UsageError
 
 if TYPE_CHECKING:
-    from dsm_native.etcd.application import Application
+    from dsm_native._etcd.application import Application
 
 SETTINGS, TAIL, HEAD, DONE = "state:settings", "state:tail", "state:head", "state:done"
 TAKEN, HOLDER = "state:taken:", "state:holder:"

@@ -25,27 +25,27 @@ from dsm_native._base.validation import (
     check_region_name,
     redact,
 )
+from dsm_native._etcd.access import Access, remove_password
+from dsm_native._etcd.alternatives import explain_missing
+from dsm_native._etcd.counter import EtcdCounter
+from dsm_native._etcd.fences import Fences
+from dsm_native._etcd.follower import Follower
+from dsm_native._etcd.gateway import Gateway
+from dsm_native._etcd.keyspace import application_prefix, revision_of
+from dsm_native._etcd.leases import Leases
+from dsm_native._etcd.lock import EtcdLock
+from dsm_native._etcd.near import NearRegion
+from dsm_native._etcd.queue import EtcdQueue, open_queue
+from dsm_native._etcd.queue_waits import QueueWatcher
+from dsm_native._etcd.receipts import Receipts
+from dsm_native._etcd.region import EtcdRegion
+from dsm_native._etcd.wait_starts import WaitStarts
 from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration, Size, as_choice
 from dsm_native._store import attached
 from dsm_native._store.regions.region import Region
 from dsm_native._store.regions.transaction import RETRIES
 from dsm_native._stored import stably_named
-from dsm_native.etcd.access import Access, remove_password
-from dsm_native.etcd.alternatives import explain_missing
-from dsm_native.etcd.counter import EtcdCounter
-from dsm_native.etcd.fences import Fences
-from dsm_native.etcd.follower import Follower
-from dsm_native.etcd.gateway import Gateway
-from dsm_native.etcd.keyspace import application_prefix, revision_of
-from dsm_native.etcd.leases import Leases
-from dsm_native.etcd.lock import EtcdLock
-from dsm_native.etcd.near import NearRegion
-from dsm_native.etcd.queue import EtcdQueue, open_queue
-from dsm_native.etcd.queue_waits import QueueWatcher
-from dsm_native.etcd.receipts import Receipts
-from dsm_native.etcd.region import EtcdRegion
-from dsm_native.etcd.wait_starts import WaitStarts
 from dsm_native.exceptions import ClosedError, UnreachableError, UsageError
 
 if TYPE_CHECKING:

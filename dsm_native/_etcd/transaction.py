@@ -10,11 +10,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout, redact
-from dsm_native._native.parsing import Duration
-from dsm_native._store.regions.transaction import TransactionBlock, TransactionSteps
-from dsm_native.etcd.expiry import read_unexpired
-from dsm_native.etcd.gateway import CompactedError
-from dsm_native.etcd.keyspace import (
+from dsm_native._etcd.expiry import read_unexpired
+from dsm_native._etcd.gateway import CompactedError
+from dsm_native._etcd.keyspace import (
     OPERATIONS_MAX,
     decode_value,
     encode_key,
@@ -25,6 +23,8 @@ from dsm_native.etcd.keyspace import (
     version_condition,
     versions_of,
 )
+from dsm_native._native.parsing import Duration
+from dsm_native._store.regions.transaction import TransactionBlock, TransactionSteps
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LimitError,
@@ -33,7 +33,7 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
-    from dsm_native.etcd.region import EtcdRegion
+    from dsm_native._etcd.region import EtcdRegion
 
 
 class _State:

@@ -6,10 +6,10 @@ import math
 from typing import Any
 
 from dsm_native._base.validation import check_level
+from dsm_native._etcd.region import EtcdRegion
 from dsm_native._native.regions.mirror import MirrorReader
 from dsm_native._store.regions.region import Region
 from dsm_native._store.regions.timestamp_wait import Found, StampedWait
-from dsm_native.etcd.region import EtcdRegion
 
 
 class NearRegion(MirrorReader, StampedWait, EtcdRegion):

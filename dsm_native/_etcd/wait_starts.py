@@ -10,9 +10,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from dsm_native._etcd.gateway import Gateway
+from dsm_native._etcd.keyspace import metadata_range, revision_of
 from dsm_native._native.parsing import Duration
-from dsm_native.etcd.gateway import Gateway
-from dsm_native.etcd.keyspace import metadata_range, revision_of
 
 
 class WaitStarts:

@@ -22,9 +22,9 @@ from functools import partial
 from typing import TypeVar
 
 from dsm_native._base.entropy import chance
+from dsm_native._etcd.gateway import PAUSE_S, REQUEST_S, LostError, Watch, seconds_left
+from dsm_native._etcd.queue_store import QueueState, QueueStore
 from dsm_native._native import steady_time as time
-from dsm_native.etcd.gateway import PAUSE_S, REQUEST_S, LostError, Watch, seconds_left
-from dsm_native.etcd.queue_store import QueueState, QueueStore
 from dsm_native.exceptions import DSMError, UnreachableError
 
 Result = TypeVar("Result")

@@ -13,8 +13,8 @@ import pickle
 from datetime import date, datetime, time, timedelta, timezone
 from typing import Any
 
+from dsm_native._etcd.keyspace import VALUE_BYTES_MAX, decode_value
 from dsm_native._native.regions.mirror import check_pickle, encoded_value
-from dsm_native.etcd.keyspace import VALUE_BYTES_MAX, decode_value
 from dsm_native.exceptions import LimitError, ValueTypeError
 
 CONTAINER_CODEC = b"\xff"

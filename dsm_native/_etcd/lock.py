@@ -17,13 +17,13 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.log import warn
+from dsm_native._etcd.fences import Hold
+from dsm_native._etcd.gateway import REQUEST_S, GoneError, LostError, seconds_left
+from dsm_native._etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, parse_seconds
 from dsm_native._native.tasks.completion import Taken
 from dsm_native._store.regions.key_lock import limit_of
-from dsm_native.etcd.fences import Hold
-from dsm_native.etcd.gateway import REQUEST_S, GoneError, LostError, seconds_left
-from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native.exceptions import (
     LockTimeoutError,
     NotOwnerError,
@@ -35,7 +35,7 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
-    from dsm_native.etcd.region import EtcdRegion
+    from dsm_native._etcd.region import EtcdRegion
 
 LEASE_S = 10
 ATTEMPT_S = 3 * REQUEST_S  # so that one attempt outlasts an election, even with a timeout of 0

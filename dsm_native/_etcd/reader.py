@@ -6,14 +6,9 @@ from collections.abc import Hashable, ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level
-from dsm_native._native.parsing import Duration
-from dsm_native._native.regions.pending_writes import complete_pending
-from dsm_native._native.regions.prefixes import Prefix
-from dsm_native._native.regions.reader import RegionReader
-from dsm_native._store.regions.region import Key, Region, Value
-from dsm_native.etcd.expiry import read_unexpired, remove_overdue
-from dsm_native.etcd.gateway import CompactedError
-from dsm_native.etcd.keyspace import (
+from dsm_native._etcd.expiry import read_unexpired, remove_overdue
+from dsm_native._etcd.gateway import CompactedError
+from dsm_native._etcd.keyspace import (
     OPERATIONS_MAX,
     decode_key,
     decode_value,
@@ -26,11 +21,16 @@ from dsm_native.etcd.keyspace import (
     split_key,
     to_base64,
 )
+from dsm_native._native.parsing import Duration
+from dsm_native._native.regions.pending_writes import complete_pending
+from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._native.regions.reader import RegionReader
+from dsm_native._store.regions.region import Key, Region, Value
 from dsm_native.exceptions import KeyNotFoundError, KeyTypeError, UsageError
 
 if TYPE_CHECKING:
+    from dsm_native._etcd.application import Application
     from dsm_native._store.regions.call_threads import CallThreads
-    from dsm_native.etcd.application import Application
 
 T = TypeVar("T")
 KEYS_PER_PAGE, VALUES_PER_PAGE = 1000, 64  # a value may have 1 MiB

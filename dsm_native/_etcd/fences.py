@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from dsm_native.etcd.gateway import UNCHANGED
-from dsm_native.etcd.keyspace import range_request, version_condition, versions_of
+from dsm_native._etcd.gateway import UNCHANGED
+from dsm_native._etcd.keyspace import range_request, version_condition, versions_of
 from dsm_native.exceptions import NotOwnerError
 
 Message = dict[str, Any]

@@ -18,10 +18,8 @@ from dataclasses import dataclass
 from posix import urandom
 from typing import Any
 
-from dsm_native._native import steady_time as time
-from dsm_native._native.parsing import Duration
-from dsm_native.etcd.access import AccessDeniedError
-from dsm_native.etcd.gateway import (
+from dsm_native._etcd.access import AccessDeniedError
+from dsm_native._etcd.gateway import (
     REQUEST_S,
     UNCHANGED,
     Gateway,
@@ -29,7 +27,7 @@ from dsm_native.etcd.gateway import (
     QuotaExceededError,
     seconds_left,
 )
-from dsm_native.etcd.keyspace import (
+from dsm_native._etcd.keyspace import (
     OPERATIONS_MAX,
     put_request,
     range_request,
@@ -38,6 +36,8 @@ from dsm_native.etcd.keyspace import (
     to_base64,
     version_condition,
 )
+from dsm_native._native import steady_time as time
+from dsm_native._native.parsing import Duration
 from dsm_native.exceptions import DSMError, OutcomeUnknownError, StoreFullError, UnreachableError
 
 APPLIED, CANCELED = b"applied", b"canceled"

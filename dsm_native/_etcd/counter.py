@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.parsing import Count
-from dsm_native._native.regions.mapping_arguments import plain_amount
-from dsm_native._store.regions.counters import add_to_counter, fits_counter
-from dsm_native.etcd.contention import Turnstile, pace_attempts
-from dsm_native.etcd.keyspace import (
+from dsm_native._etcd.contention import Turnstile, pace_attempts
+from dsm_native._etcd.keyspace import (
     delete_request,
     from_base64,
     object_prefix,
@@ -18,10 +15,13 @@ from dsm_native.etcd.keyspace import (
     to_base64,
     version_condition,
 )
+from dsm_native._native.parsing import Count
+from dsm_native._native.regions.mapping_arguments import plain_amount
+from dsm_native._store.regions.counters import add_to_counter, fits_counter
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
-    from dsm_native.etcd.application import Application
+    from dsm_native._etcd.application import Application
 
 
 class EtcdCounter:

@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_count, check_object_name
+from dsm_native._etcd.items import check_item, decode_item, encode_item
+from dsm_native._etcd.keyspace import object_prefix
+from dsm_native._etcd.queue_store import Claim, QueueState, QueueStore
+from dsm_native._etcd.queue_waits import QueueWatcher
 from dsm_native._native import open_items
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._store.health.log import log_setting
@@ -21,10 +25,6 @@ from dsm_native._store.sync.queues import (
     check_acknowledged,
     is_interrupted,
 )
-from dsm_native.etcd.items import check_item, decode_item, encode_item
-from dsm_native.etcd.keyspace import object_prefix
-from dsm_native.etcd.queue_store import Claim, QueueState, QueueStore
-from dsm_native.etcd.queue_waits import QueueWatcher
 from dsm_native.exceptions import (
     DSMError,
     ForkedError,
@@ -37,7 +37,7 @@ from dsm_native.exceptions import (
 if TYPE_CHECKING:
     import typing_extensions
 
-    from dsm_native.etcd.application import Application
+    from dsm_native._etcd.application import Application
 
     Item = typing_extensions.TypeVar("Item", default=Any)
 else:

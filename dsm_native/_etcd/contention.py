@@ -7,8 +7,8 @@ import threading
 from collections.abc import Iterator
 
 from dsm_native._base.entropy import chance
+from dsm_native._etcd.gateway import REQUEST_S
 from dsm_native._native import steady_time as time
-from dsm_native.etcd.gateway import REQUEST_S
 
 PAUSE_MAX_S = 0.5
 

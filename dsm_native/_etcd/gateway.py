@@ -24,9 +24,9 @@ from typing import Any, NoReturn, cast
 from dsm_native._base.entropy import chance
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._etcd.access import Access, AccessDeniedError, PatientSocket
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration
-from dsm_native.etcd.access import Access, AccessDeniedError, PatientSocket
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,

@@ -29,13 +29,10 @@ from typing import TYPE_CHECKING, Any
 import dsm_native._store.sync.locks  # noqa: F401 - a fork must not find the thread importing it
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
-from dsm_native._native import steady_time as time
-from dsm_native._native.regions.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
-from dsm_native._store.regions.sessions import process_clocks
-from dsm_native.etcd.access import AccessDeniedError
-from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
-from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
-from dsm_native.etcd.keyspace import (
+from dsm_native._etcd.access import AccessDeniedError
+from dsm_native._etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
+from dsm_native._etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
+from dsm_native._etcd.keyspace import (
     ETCD_ID_KEY,
     from_base64,
     replicated_range,
@@ -44,6 +41,9 @@ from dsm_native.etcd.keyspace import (
     to_base64,
     version_condition,
 )
+from dsm_native._native import steady_time as time
+from dsm_native._native.regions.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
+from dsm_native._store.regions.sessions import process_clocks
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,
@@ -55,7 +55,7 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
-    from dsm_native.etcd.gateway import Gateway
+    from dsm_native._etcd.gateway import Gateway
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 5.0
 TAKEOVER_POLL_S = 0.2  # how often a process checks whether the host has a follower

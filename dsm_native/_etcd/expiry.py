@@ -22,10 +22,10 @@ from typing import Any
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_seconds
+from dsm_native._etcd.access import AccessDeniedError
+from dsm_native._etcd.gateway import Gateway, GoneError, seconds_left
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration
-from dsm_native.etcd.access import AccessDeniedError
-from dsm_native.etcd.gateway import Gateway, GoneError, seconds_left
 from dsm_native.exceptions import LimitError
 
 EPOCH = 1_735_689_600  # the start of 2025
