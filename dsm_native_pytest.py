@@ -31,7 +31,7 @@ def dsm_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     fixture indirectly with dicts.
     """
     from dsm_native import Cluster
-    from dsm_native.cluster.leaks import LeakCheck
+    from dsm_native._cluster.leaks import LeakCheck
 
     settings = {"nodes": 3, "faults": True}
     for marker in reversed(list(request.node.iter_markers("dsm_cluster"))):

@@ -81,6 +81,12 @@ if TYPE_CHECKING:
     from dsm_native import mp as mp
     from dsm_native import scale as scale
     from dsm_native import stores
+    from dsm_native._cluster.cluster import Cluster, attach, current
+    from dsm_native._cluster.dashboard.server import Dashboard as Dashboard
+    from dsm_native._cluster.expiry import clean
+    from dsm_native._cluster.opening import open as open  # noqa: A004 - as dsm.open
+    from dsm_native._cluster.pools.pool import Pool
+    from dsm_native._cluster.restore import VerifyReport, restore, verify
     from dsm_native._etcd.application import Application as Application
     from dsm_native._etcd.counter import EtcdCounter as EtcdCounter
     from dsm_native._etcd.lock import EtcdLock as EtcdLock
@@ -141,11 +147,6 @@ if TYPE_CHECKING:
     from dsm_native._values.arrays.geometry import Tile
     from dsm_native._values.frozen.api import freeze, thaw
     from dsm_native._values.frozen.files import open_frozen, save_frozen
-    from dsm_native.cluster.cluster import Cluster, attach, current
-    from dsm_native.cluster.expiry import clean
-    from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
-    from dsm_native.cluster.restore import VerifyReport, restore, verify
-    from dsm_native.dashboard.server import Dashboard as Dashboard
     from dsm_native.exceptions import (
         InitializerError,
         QueueEmptyError,
@@ -154,7 +155,6 @@ if TYPE_CHECKING:
         WorkerLostError,
     )
     from dsm_native.managed.manager import Manager
-    from dsm_native.pools.pool import Pool
 
 __version__ = "0.8.0"
 
@@ -278,9 +278,9 @@ __all__ = [
 # that name. The modules that are marked True are imported together.
 _EXPORTS = (
     ("_native.parsing", True, "AnyPath Count Duration Size"),
-    ("cluster.cluster", True, "Cluster attach current"),
-    ("cluster.expiry", True, "clean"),
-    ("cluster.opening", True, "open"),
+    ("_cluster.cluster", True, "Cluster attach current"),
+    ("_cluster.expiry", True, "clean"),
+    ("_cluster.opening", True, "open"),
     ("_store.health.subscription", True, "Subscription"),
     ("_store.regions.region", True, "Region"),
     ("_store.regions.transaction", True, "Transaction TransactionRegion"),
@@ -299,8 +299,8 @@ _EXPORTS = (
     ("_store.checkpoints.checkpoint", False, "CheckpointReport"),
     ("_store.checkpoints.filling", False, "FillReport"),
     ("_store.checkpoints.saved", False, "SavedCheckpoint SavedObject"),
-    ("cluster.restore", False, "VerifyReport restore verify"),
-    ("dashboard.server", False, "Dashboard"),
+    ("_cluster.restore", False, "VerifyReport restore verify"),
+    ("_cluster.dashboard.server", False, "Dashboard"),
     ("_etcd.application", False, "Application"),
     ("_etcd.counter", False, "EtcdCounter"),
     ("_etcd.lock", False, "EtcdLock"),
@@ -317,7 +317,7 @@ _EXPORTS = (
     ("_store.health.losses", False, "LossReport"),
     ("_store.health.reports", False, "CheckReport NodeInfo Rebalance"),
     ("managed.manager", False, "Manager"),
-    ("pools.pool", False, "Pool"),
+    ("_cluster.pools.pool", False, "Pool"),
     ("_store.regions.clock", False, "Clock"),
     ("_store.regions.consensus", False, "ConsensusRegion ConsensusStatus"),
     ("_store.regions.consensus_transaction", False, "ConsensusTransaction"),
@@ -339,15 +339,15 @@ _EXPORTS = (
     ("", False, "mp scale stores"),
 )
 
-_hooks.register("attach", lambda: _import("cluster.cluster").attach)
+_hooks.register("attach", lambda: _import("_cluster.cluster").attach)
 _hooks.register("publish_main_names", lambda: _import("_tasks.shipping.definitions").publish)
 _hooks.register("frozen_images", lambda: _import("_values.frozen.images"))
 _hooks.register("frozen_pickles", lambda: _import("_values.frozen.unpickling"))
 _hooks.register("sessions", lambda: _import("_store.regions.sessions"))
-_hooks.register("start_standby", lambda: _import("cluster.standby").start_standby)
+_hooks.register("start_standby", lambda: _import("_cluster.standby").start_standby)
 _hooks.register("saved caches", lambda: _import("_store.cache.restoring"))
 _hooks.register("saved tasks", lambda: _import("_tasks.residents.restoring"))
-_hooks.register("open", lambda: _import("cluster.opening").open)
+_hooks.register("open", lambda: _import("_cluster.opening").open)
 _hooks.register("manager", lambda: _import("mp").Manager)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)
 

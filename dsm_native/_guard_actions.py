@@ -13,15 +13,15 @@ import sys
 from collections.abc import Callable
 
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._cluster.expiry import end_as_guard, end_if_expired
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear
 from dsm_native._native.lifetime import rules
 from dsm_native._store.checkpoints.schedule import save_as_visitor
-from dsm_native.cluster.expiry import end_as_guard, end_if_expired
 
 
 def _save_within(name: str, seconds: str) -> None:
-    """Save for a client that has paused its threads, which may hold a lock (cluster/sigterm.py)."""
+    """Save for a client that has paused its threads, which may hold a lock (_cluster/sigterm.py)."""
     signal.alarm(int(seconds))
     save_as_visitor(name)
 

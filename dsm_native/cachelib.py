@@ -19,6 +19,14 @@ from typing import Any
 
 from cachelib import BaseCache
 
+from dsm_native._cluster.adapters import (
+    CacheOfFramework,
+    Origin,
+    cache_name,
+    open_cache_of,
+    record_timeout,
+    require_cluster,
+)
 from dsm_native._native.parsing import parse_seconds
 from dsm_native._store.cache.batches import (
     add_entry,
@@ -31,14 +39,6 @@ from dsm_native._store.cache.batches import (
     read_key,
 )
 from dsm_native._store.cache.cache import Cache as SharedCache
-from dsm_native.cluster.adapters import (
-    CacheOfFramework,
-    Origin,
-    cache_name,
-    open_cache_of,
-    record_timeout,
-    require_cluster,
-)
 from dsm_native.exceptions import KeyNotFoundError, UsageError
 
 _EXPIRED_S = 1e-9  # for a negative timeout

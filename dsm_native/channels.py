@@ -35,6 +35,8 @@ from channels.layers import BaseChannelLayer
 from dsm_native._base.awaiting import give_way
 from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_name, check_seconds
+from dsm_native._cluster.adapters import cache_name, open_cluster_of, require_cluster
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.stalls import StalledError, call_step
@@ -46,8 +48,6 @@ from dsm_native._store.sync import waiting
 from dsm_native._store.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
 from dsm_native._store.sync.message_store import Body, MessageStore, join_message, split_message
 from dsm_native._store.sync.retention import parse_max_bytes
-from dsm_native.cluster.adapters import cache_name, open_cluster_of, require_cluster
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, StoreFullError, UsageError, VersionConflictError
 
 _FLUSHES = OWN_REGIONS + "flushes"  # the name of a layer's cache -> the time of its latest flush

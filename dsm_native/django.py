@@ -24,6 +24,16 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
+from dsm_native._cluster.adapters import (
+    CacheOfFramework,
+    Origin,
+    cache_name,
+    cluster_name,
+    open_cache_of,
+    record_timeout,
+    require_cluster,
+    seconds_left,
+)
 from dsm_native._native.parsing import parse_count, parse_seconds
 from dsm_native._native.stalls import StalledError, call_plainly, call_step
 from dsm_native._store.cache.batches import (
@@ -40,16 +50,6 @@ from dsm_native._store.cache.cache import Cache as SharedCache
 from dsm_native._store.cache.settings import parse_bytes
 from dsm_native._store.cache.storage import NO_VALUE
 from dsm_native._store.regions.steps import run_step
-from dsm_native.cluster.adapters import (
-    CacheOfFramework,
-    Origin,
-    cache_name,
-    cluster_name,
-    open_cache_of,
-    record_timeout,
-    require_cluster,
-    seconds_left,
-)
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 
 # Options of Django's own backends and of django-redis that have no meaning in shared memory.

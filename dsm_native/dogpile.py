@@ -15,6 +15,7 @@ from typing import Any
 from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex
 
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._cluster.adapters import CacheOfFramework, open_cache_of, require_cluster
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store.cache.batches import (
@@ -28,7 +29,6 @@ from dsm_native._store.cache.cache import Cache
 from dsm_native._store.cache.waiting import await_change
 from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native._store.regions.holders import watch_holder
-from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of, require_cluster
 from dsm_native.exceptions import ClosedError, DSMError, NotOwnerError, VersionConflictError
 
 _MUTEXES = OWN_REGIONS + "dogpile"  # key -> (pid, start ticks, serial) of its holder

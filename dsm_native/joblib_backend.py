@@ -40,6 +40,7 @@ from dsm_native._base.thread_limits import (
     read_user_variables,
 )
 from dsm_native._base.validation import NODES_MAX, check_name
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults
@@ -53,7 +54,6 @@ from dsm_native._tasks.shipping.namespaces import name_of
 from dsm_native._tasks.shipping.pickling import Pickled, pickled
 from dsm_native._tasks.shipping.sharing import share_mutable_object
 from dsm_native._values.arrays.shared_views import refer
-from dsm_native.cluster.cluster import Cluster
 
 OPENMP, BLAS = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"
 DEFAULT_MEMMAPPING = (1 << 20, "r")  # joblib's default max_nbytes and mmap_mode

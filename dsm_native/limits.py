@@ -25,12 +25,17 @@ from limits.errors import ConfigurationError
 from limits.storage.base import TimestampedSlidingWindow
 
 from dsm_native._base.validation import check_name, redact
+from dsm_native._cluster.adapters import (
+    CacheOfFramework,
+    cache_name,
+    open_cache_of,
+    require_cluster,
+)
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._store.cache.cache import Cache
 from dsm_native._store.cache.writes import until_unchanged
 from dsm_native._store.regions.steps import run_step
-from dsm_native.cluster.adapters import CacheOfFramework, cache_name, open_cache_of, require_cluster
 from dsm_native.exceptions import DSMError, UsageError
 
 _EXPIRED_S = 1e-9  # for an expiry that is not positive

@@ -24,6 +24,9 @@ from typing import Any
 
 from dsm_native._base import ending, memory_limit, openmp_binding
 from dsm_native._base.threads import Thread, importing
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.worker.exit import DeputyExit, NodeExit
+from dsm_native._cluster.worker.runner import TaskRunner
 from dsm_native._native import open_items
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.replication.custom import drive_custom
@@ -33,9 +36,6 @@ from dsm_native._tasks.nodes.capture import is_captured
 from dsm_native._tasks.nodes.lifetimes import RECOVER_FROM, RECOVERY_SOURCE, note_command
 from dsm_native._tasks.nodes.stopping import may_start
 from dsm_native._tasks.shipping import definitions
-from dsm_native._worker.exit import DeputyExit, NodeExit
-from dsm_native._worker.runner import TaskRunner
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError, UsageError
 
 

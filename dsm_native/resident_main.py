@@ -14,12 +14,12 @@ import sys
 from types import ModuleType
 
 from dsm_native._base.memory_limit import drop_inherited_ceiling
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._store.attached import set_current
 from dsm_native._tasks.nodes import output, subprocesses
 from dsm_native._tasks.nodes.stopping import drop_root, may_start
 from dsm_native._tasks.residents.registry import KEEPER
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError
 
 
@@ -38,8 +38,8 @@ def _run_keeper(name: str, program: str, lock: int) -> None:
 
 
 def _run_actor(name: str, key: str, actor_id: str, launch: str) -> None:
+    from dsm_native._cluster.worker.exit import ActorExit
     from dsm_native._tasks.residents.actor_process import ActorProcess
-    from dsm_native._worker.exit import ActorExit
 
     cluster = Cluster._of(Handle.attach(name, VISITOR), 10.0)
     set_current(cluster)  # `open` and `attach` return it, so they do not keep the cluster alive

@@ -19,6 +19,8 @@ from socketio.async_pubsub_manager import AsyncPubSubManager
 
 from dsm_native._base.threads import green
 from dsm_native._base.validation import check_name, check_object_name
+from dsm_native._cluster.adapters import LINGER_S, open_cluster_of, require_cluster
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import upstream
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count, Size
@@ -29,8 +31,6 @@ from dsm_native._store.regions.steps import run_step
 from dsm_native._store.sync.channels import Channel, parse_history
 from dsm_native._store.sync.listeners import drop_read_messages, publish_position
 from dsm_native._store.sync.retention import Retention, parse_max_bytes
-from dsm_native.cluster.adapters import LINGER_S, open_cluster_of, require_cluster
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError, StoreFullError
 
 _RETRY_S = 1.0  # after a failure of the cluster

@@ -20,7 +20,7 @@ def relax_limits() -> None:
 
 def await_last_words() -> None:
     """Let a late worker finish its warning and its output before it kills itself."""
-    from dsm_native._worker import exit as exits
+    from dsm_native._cluster.worker import exit as exits
 
     run_in_time = exits._run_in_time
     exits._run_in_time = lambda step, seconds: run_in_time(step, seconds and TIMEOUT_S)

@@ -13,7 +13,7 @@ TESTS = """
 import subprocess, sys
 import pytest
 import dsm_native as dsm
-from dsm_native.cluster import leaks
+from dsm_native._cluster import leaks
 
 leaks.GRACE_S, usual = 0.0, leaks.GRACE_S
 left = []

@@ -139,7 +139,7 @@ def check_object_name(name: Any) -> str:
 
 def cluster_name_of(cluster: Any) -> Any:
     """Return the name of a `Cluster`, a string's plain value, or anything else unchanged."""
-    module = sys.modules.get("dsm_native.cluster.cluster")  # a higher layer
+    module = sys.modules.get("dsm_native._cluster.cluster")  # a higher layer
     is_cluster = module is not None and isinstance(cluster, getattr(module, "Cluster", ()))
     return cluster.name if is_cluster else as_text(cluster)
 

@@ -10,9 +10,9 @@ import select
 import sys
 from pathlib import Path
 
+from dsm_native._cluster.cluster import attach
 from dsm_native._native import steady_time as time
 from dsm_native.chaos.load import Client
-from dsm_native.cluster.cluster import attach
 from dsm_native.exceptions import ClusterNotFoundError
 
 BREATH_S = 0.001  # after every second call; the run tests faults, not throughput

@@ -12,9 +12,9 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
 from dsm_native._store.health.reports import NodeInfo
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import NodeLostError, UsageError
 
 PAUSE_S = (0.02, 0.4)  # a short pause must be tolerated, and a long one detected

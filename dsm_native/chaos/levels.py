@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
 from dsm_native._store.regions.consensus import PROTOCOLS
 from dsm_native._store.regions.kinds import open_region
 from dsm_native._store.regions.region import Region
 from dsm_native._store.regions.replicated import ReplicatedRegion
 from dsm_native._tasks.nodes.lifetimes import ensure_nodes
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,

@@ -7,8 +7,8 @@ from functools import partial
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_count, check_seconds, cluster_name_of
+from dsm_native._cluster.cluster import Cluster
 from dsm_native.chaos.injectors import INJURIES
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 
 QUIET_S = 1.0  # of fault-free load before the first fault, as a baseline

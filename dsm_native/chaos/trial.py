@@ -15,12 +15,12 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+from dsm_native._cluster.cluster import Cluster, attach
 from dsm_native._native import steady_time as time
 from dsm_native.chaos import keys, levels, load
 from dsm_native.chaos.injectors import INJURIES, Victim
 from dsm_native.chaos.plan import QUIET_S, Plan, check_promise
 from dsm_native.chaos.report import Report
-from dsm_native.cluster.cluster import Cluster, attach
 from dsm_native.exceptions import DSMError, NodeLostError
 from dsm_native.testing import UndecidedError, check_linearizable, merge
 from dsm_native.testing.history import Operation

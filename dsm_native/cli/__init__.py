@@ -17,12 +17,12 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.printable import escape_controls
+from dsm_native._cluster.cluster import Cluster, visit
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
 from dsm_native.cli import checkpoints, completion, inspection, objects, removal
 from dsm_native.cli.output import emit, emit_error
 from dsm_native.cli.syntax import parse_duration
-from dsm_native.cluster.cluster import Cluster, visit
 from dsm_native.exceptions import DSMError, UsageError
 
 INTERRUPTED = 130  # 128 + SIGINT, as in shells

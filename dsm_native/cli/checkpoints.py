@@ -6,8 +6,8 @@ import argparse
 from typing import Any
 
 from dsm_native._base.printable import format_size
+from dsm_native._cluster.cluster import visit
 from dsm_native.cli.output import emit
-from dsm_native.cluster.cluster import visit
 
 
 def checkpoint(arguments: argparse.Namespace) -> int:
@@ -25,7 +25,7 @@ def checkpoint(arguments: argparse.Namespace) -> int:
 
 def restore(arguments: argparse.Namespace) -> int:
     """Start a cluster from a checkpoint. It runs until `dsm stop`."""
-    from dsm_native.cluster import restore as restoring
+    from dsm_native._cluster import restore as restoring
 
     with restoring.restore(
         arguments.directory,

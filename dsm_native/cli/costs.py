@@ -6,8 +6,8 @@ import statistics
 from collections.abc import Iterator
 from typing import Any
 
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
-from dsm_native.cluster.cluster import Cluster
 
 
 def _time(repeat: int, run: Any) -> float:

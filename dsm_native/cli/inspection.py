@@ -9,6 +9,8 @@ from typing import Any
 
 from dsm_native._base import other_releases, stale_segments
 from dsm_native._base.printable import format_size
+from dsm_native._cluster import expiry
+from dsm_native._cluster.cluster import visit
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
 from dsm_native._store.attached import MP_STORE_FILE
@@ -16,8 +18,6 @@ from dsm_native._store.health.failures import Failure
 from dsm_native._store.health.stats import lifetime_text, saving_text, state_text
 from dsm_native.cli.output import emit
 from dsm_native.cli.top import inventory_lines
-from dsm_native.cluster import expiry
-from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
 
 FAILURES_SHOWN = 8
@@ -133,7 +133,7 @@ def check(arguments: argparse.Namespace) -> int:
 
 def verify(arguments: argparse.Namespace) -> int:
     """Verify a checkpoint. Return 1 if it is corrupt."""
-    from dsm_native.cluster.restore import verify as verified
+    from dsm_native._cluster.restore import verify as verified
 
     if not os.path.exists(parse_path("the path", arguments.path)):
         raise DSMError(f"{arguments.path}: there is no such file or directory")

@@ -10,6 +10,7 @@ import argparse
 from collections.abc import Callable, Collection
 from typing import Any, cast
 
+from dsm_native._cluster.cluster import visit
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.census import list_records
 from dsm_native._store.cache.contents import Contents
@@ -17,7 +18,6 @@ from dsm_native._store.cache.notifications import Notifier
 from dsm_native._store.cache.writes import forget
 from dsm_native.cli.output import emit, emit_error
 from dsm_native.cli.syntax import parse_key
-from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import KeyNotFoundError
 
 

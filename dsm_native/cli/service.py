@@ -18,6 +18,11 @@ import psutil
 from dsm_native._base import other_releases
 from dsm_native._base.ending import release_workers
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.expiry import has_write_back_cache
+from dsm_native._cluster.opening import open as join
+from dsm_native._cluster.residents import awaiting_residents
+from dsm_native._cluster.settings import keep_until_stopped
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import clear
@@ -31,11 +36,6 @@ from dsm_native._store.checkpoints.schedule import (
 )
 from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native._tasks.nodes.lifetimes import ensure_nodes, resume_if_held
-from dsm_native.cluster.cluster import Cluster
-from dsm_native.cluster.expiry import has_write_back_cache
-from dsm_native.cluster.opening import open as join
-from dsm_native.cluster.residents import awaiting_residents
-from dsm_native.cluster.settings import keep_until_stopped
 from dsm_native.exceptions import (
     ClosedError,
     ClusterNotFoundError,

@@ -8,6 +8,7 @@ from typing import Any
 
 from dsm_native._base.printable import escape_line, format_size
 from dsm_native._base.validation import check_seconds
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
 from dsm_native._store.health.stats import (
     lag_text,
@@ -20,7 +21,6 @@ from dsm_native._store.health.stats import (
     ttl_text,
 )
 from dsm_native.cli.output import emit
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 
 INTERVAL_S_MAX = 86_400.0

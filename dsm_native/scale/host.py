@@ -22,6 +22,8 @@ from dsm_native._base.retention import retain
 from dsm_native._base.stale_segments import FOLDER, detached
 from dsm_native._base.validation import NODES_MAX
 from dsm_native._base.worker_defaults import collect_records, enter_host
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.opening import open as open_cluster
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native._store.checkpoints.visits import attach_reader
@@ -30,8 +32,6 @@ from dsm_native._tasks.scheduling.maps import Chunked, each_of, submit_all, subm
 from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.namespaces import Afresh
 from dsm_native._tasks.shipping.pickling import Pickled
-from dsm_native.cluster.cluster import Cluster
-from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import DSMError, UsageError
 from dsm_native.scale.batches import run_entries
 from dsm_native.scale.boards import Board

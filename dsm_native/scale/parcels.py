@@ -29,6 +29,7 @@ from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._base.threads import Thread
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
 from dsm_native._native.huge_pages import SharedMapping
@@ -37,7 +38,6 @@ from dsm_native._tasks.scheduling import garbage
 from dsm_native._tasks.scheduling.broadcasts import map_file, retain_value
 from dsm_native._tasks.shipping.packing import Parts, cut_pieces, unpack
 from dsm_native._values.arrays.memory_files import create_memfd
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.scale.boards import Board
 from dsm_native.scale.engines import Engine

@@ -14,17 +14,17 @@ from typing import Any, NoReturn, Self, cast
 
 from dsm_native._base.progress import check_progress, open_progress
 from dsm_native._base.validation import NODES_MAX, check_count
+from dsm_native._cluster.opening import open as open_cluster
+from dsm_native._cluster.pools.results import AsyncResult, count_known
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
-from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.mp.report import PoolReport
 from dsm_native.mp.streams import check_buffersize
-from dsm_native.pools.results import AsyncResult, count_known
 from dsm_native.scale.batch_sender import BatchSender, Session
 from dsm_native.scale.batch_sizes import REFRESH_S, Capacity
 from dsm_native.scale.batches import CALL, LISTED, SINGLE, TIMED, Failure, decode_runs

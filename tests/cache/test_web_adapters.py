@@ -18,12 +18,12 @@ from processes import await_removal, eventually, run
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
+from dsm_native._cluster import refusals
+from dsm_native._cluster.adapters import LINGER_S, cache_name, cluster_name
 from dsm_native._native.lifetime.header import DETACHED
 from dsm_native._store.cache import batches
 from dsm_native._store.cache.waiting import run_locked
 from dsm_native.cli import service
-from dsm_native.cluster import refusals
-from dsm_native.cluster.adapters import LINGER_S, cache_name, cluster_name
 
 django = pytest.importorskip("django.core.cache")
 
@@ -590,7 +590,7 @@ def test_a_release_that_fails_to_start_leaves_the_linger_time(
         f"import dsm_native as dsm; dsm.open({site!r}, linger=7200).cache('pages')"
     )
     setup = "from contextlib import suppress; import dsm_native as dsm; import sys\n"
-    setup += "from dsm_native.cluster import refusals; refusals.STARTUP_S = 1000\n"
+    setup += "from dsm_native._cluster import refusals; refusals.STARTUP_S = 1000\n"
     result = run(f"{setup}sys.path.append({str(tmp_path)!r})\n{start}")
     assert ("UsageError" in result.stderr) if start == "import app" else (result.returncode == 0)
     assert deadline_unchanged()

@@ -16,8 +16,8 @@ from children import Child, forever
 from processes import eventually
 
 import dsm_native as dsm
+from dsm_native._cluster.restore import verify
 from dsm_native._store.checkpoints import directory, timer
-from dsm_native.cluster.restore import verify
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
-from dsm_native.cluster import restore
+from dsm_native._cluster import restore
 
 SIZES = (0, 8, 30, 100, 220, 300, 1500, 4000, 5000, 70_000)
 OPEN = """

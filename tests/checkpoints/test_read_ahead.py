@@ -10,8 +10,8 @@ import threading
 import pytest
 
 import dsm_native as dsm
+from dsm_native._cluster.restore import READ_AHEAD_BYTES_MIN
 from dsm_native._store.checkpoints.read_ahead import read_ahead
-from dsm_native.cluster.restore import READ_AHEAD_BYTES_MIN
 
 
 @pytest.mark.needs(shm_mib=100)

@@ -12,10 +12,10 @@ from processes import TIMEOUT_S, eventually
 from prometheus_client.parser import text_string_to_metric_families
 
 import dsm_native as dsm
+from dsm_native._cluster.dashboard.history import History
+from dsm_native._cluster.dashboard.page import Page
 from dsm_native._store.health.metrics import CHANNELS_MAX, exposition
 from dsm_native.cli import main
-from dsm_native.dashboard.history import History
-from dsm_native.dashboard.page import Page
 
 MB = 1_000_000
 

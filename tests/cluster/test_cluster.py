@@ -11,7 +11,7 @@ from processes import await_collection, await_removal, eventually, node_pids, ru
 
 import dsm_native as dsm
 from dsm_native._base.cgroups import cpu_quota
-from dsm_native.cluster.cluster import visit
+from dsm_native._cluster.cluster import visit
 
 SMALL = "nodes=2, stripes=64"
 STATE_OFFSET = 184  # docs/segment-format.md, which a test compares with the code

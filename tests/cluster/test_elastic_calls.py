@@ -91,7 +91,7 @@ with dsm.Cluster(nodes=2, name=sys.argv[1], stripes=64, replication_factor=1) as
 
 
 def test_a_stopped_owner_is_named(name, monkeypatch):
-    monkeypatch.setattr("dsm_native.cluster.elastic.START_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("dsm_native._cluster.elastic.START_TIMEOUT_S", 0.3)
     with started(OWNER, name) as owner:
         expect_line(owner, "ready")
         with dsm.attach(name) as cluster:

@@ -13,9 +13,9 @@ from processes import await_exit, environment, expect_line
 
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of
+from dsm_native._cluster.settings import ClusterSettings
 from dsm_native._native.lifetime import header
 from dsm_native.cli import service
-from dsm_native.cluster.settings import ClusterSettings
 
 CONTAINER = ["unshare", "--pid", "--fork", "--mount-proc"]
 CONTAINER += ["--map-current-user"] * bool(os.getuid())

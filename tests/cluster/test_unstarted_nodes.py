@@ -9,7 +9,7 @@ import dsm_native as dsm
 
 @pytest.fixture
 def unstarted(name, monkeypatch):
-    monkeypatch.setattr("dsm_native.cluster.settings.default_node_count", lambda: 3)
+    monkeypatch.setattr("dsm_native._cluster.settings.default_node_count", lambda: 3)
     with dsm.open(name, stripes=16) as cluster:
         cluster.default.update({number: number for number in range(100)})
         assert [node.pid for node in cluster.nodes] == [None] * 3

@@ -22,10 +22,10 @@ from children import Child
 from processes import eventually
 
 import dsm_native as dsm
+from dsm_native._cluster.dashboard.history import Bar, Lane, Load
+from dsm_native._cluster.dashboard.server import CONNECTIONS_MAX, Dashboard
+from dsm_native._cluster.dashboard.stream import Stream
 from dsm_native._native.tasks.mailbox import Mailbox, progress
-from dsm_native.dashboard.history import Bar, Lane, Load
-from dsm_native.dashboard.server import CONNECTIONS_MAX, Dashboard
-from dsm_native.dashboard.stream import Stream
 
 WICKED = "<script>alert('x')</script>"
 
@@ -247,7 +247,7 @@ def test_server_pauses_without_descriptors_and_then_continues(shared, monkeypatc
 
 
 def test_unauthorized_connections_are_limited_and_time_out(shared, monkeypatch):
-    monkeypatch.setattr("dsm_native.dashboard.server.REQUEST_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("dsm_native._cluster.dashboard.server.REQUEST_TIMEOUT_S", 0.5)
     page, served, counts = shared.dashboard(), set(), []
     finish_request = page._server.finish_request
 

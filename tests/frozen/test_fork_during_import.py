@@ -43,7 +43,7 @@ UNPICKLE = f"pickle.loads({pickle.dumps(dsm.FrozenList(range(5000)))!r})"
     [
         ("dsm_native._values.frozen.images", UNPICKLE),
         ("dsm_native._store.cache.cache", "dsm.Cache"),
-        ("dsm_native.cluster.cluster", "dsm.Cluster"),
+        ("dsm_native._cluster.cluster", "dsm.Cluster"),
         ("concurrent.futures.thread", "__import__('concurrent.futures.thread')"),
         ("logging", "__import__('logging').getLogger('name')"),
     ],

@@ -227,7 +227,7 @@ before = set(sys.modules)
 import dsm_native as dsm
 table = dsm.open_frozen(sys.argv[1], build=dict)
 assert table["key 7"]["id"] == 7
-slow = "ast dis pickle json numpy multiprocessing logging dsm_native.cluster".split()
+slow = "ast dis pickle json numpy multiprocessing logging dsm_native._cluster".split()
 print(sorted(set(slow) & set(sys.modules) - before))
 
 import multiprocessing

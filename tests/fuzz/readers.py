@@ -23,6 +23,7 @@ import frozen_images
 import numpy as np
 
 import dsm_native as dsm
+from dsm_native._cluster.restore import Loader
 from dsm_native._native.checkpoints.frames import FRAME_PAYLOAD_MAX, FrameBuffer, frame_bytes_padded
 from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.cluster.handle import Handle
@@ -31,7 +32,6 @@ from dsm_native._native.values.record_codec import dumps, loads
 from dsm_native._store.checkpoints.frames import FrameReader
 from dsm_native._store.checkpoints.saved import SavedCheckpoint
 from dsm_native._store.health.detection import check_detection, packed
-from dsm_native.cluster.restore import Loader
 
 # A checkpoint is given to its target as frames without checksums, which the target then seals.
 # Otherwise nearly every mutation would be refused at the checksum and test nothing behind it.

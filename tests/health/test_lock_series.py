@@ -1,7 +1,7 @@
 """The keys of a program cannot create an unbounded number of metric series."""
 
+from dsm_native._cluster.dashboard import page
 from dsm_native._store.health.metrics import exposition
-from dsm_native.dashboard import page
 
 
 def test_lock_labels_are_bounded_and_count_every_waiter(cluster):

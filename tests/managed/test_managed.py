@@ -23,9 +23,9 @@ from cluster_pools import cluster_pool
 from passing_commit import ABSENT, PassingRegion, await_commit
 
 import dsm_native as dsm
+from dsm_native._cluster.pools import results
 from dsm_native.managed import dicts, lists, tree
 from dsm_native.managed.proxy import REGION
-from dsm_native.pools import results
 
 CLEAN = multiprocessing.get_context("forkserver")
 

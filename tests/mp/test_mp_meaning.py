@@ -72,7 +72,7 @@ import operator, sys, dsm_native.mp as mp
 assert mp.get_start_method(allow_none=True) is None
 with mp.Pool(1) as pool:
     assert pool.map(abs, [-1]) == [1]
-    assert not {{"dsm_native.cluster", "dsm_native._tasks.shipping", "numpy"}} & {{*sys.modules}}
+    assert not {{"dsm_native._cluster", "dsm_native._tasks.shipping", "numpy"}} & {{*sys.modules}}
     import dsm_native as dsm
     with dsm.open({name!r}) as cluster:
         pool.apply(operator.setitem, (cluster.region("r"), "key", 5))

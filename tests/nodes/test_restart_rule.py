@@ -199,7 +199,7 @@ def start(path, delay):
         return
     set_limits(BUSY_S=45)  # to notice the stop, and to warn
     if delay in ("handler", "thread"):
-        sys.modules["dsm_native._worker.exit"].Exit._find_time_left = lambda *_: 0.5
+        sys.modules["dsm_native._cluster.worker.exit"].Exit._find_time_left = lambda *_: 0.5
     PACKED = gzip.open(path, "wt")
     PACKED.write("row")
     if delay == "no space":

@@ -11,8 +11,8 @@ import ours
 import pytest
 
 import dsm_native as dsm
+from dsm_native._cluster.adapters import open_cache_of
 from dsm_native.cachelib import Cache
-from dsm_native.cluster.adapters import open_cache_of
 
 fixtures = pytest.importorskip("dogpile.testing.fixtures")
 zict_tests = pytest.importorskip("zict.tests.utils_test")

@@ -15,7 +15,7 @@ pytest.importorskip("limits")
 from limits import strategies  # noqa: E402
 
 from dsm_native import limits as adapter  # noqa: E402
-from dsm_native.cluster.adapters import open_cache_of  # noqa: E402
+from dsm_native._cluster.adapters import open_cache_of  # noqa: E402
 from dsm_native.limits import Storage  # noqa: E402
 
 found = sorted((ours.ROOT / "build/others").glob("limits-*/tests"))

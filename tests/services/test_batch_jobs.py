@@ -16,8 +16,8 @@ import dsm_native as dsm
 from dsm_native._base.jobs import find_job
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.unit import is_locked
+from dsm_native._cluster import expiry
 from dsm_native._native.lifetime import header
-from dsm_native.cluster import expiry
 
 JOB = """
 import sys, time, dsm_native as dsm
@@ -89,7 +89,7 @@ def test_job_inherits_the_data_of_a_killed_one_only_within_linger(
 
 @pytest.mark.parametrize("join", [dsm.open, dsm.attach])
 def test_client_without_a_guard_records_its_use(name, monkeypatch, join):
-    monkeypatch.setattr("dsm_native.cluster.opening.ensure_guard", id)
+    monkeypatch.setattr("dsm_native._cluster.opening.ensure_guard", id)
     with dsm.open(name, stripes=16) as first, join(name) as cluster:
         first.close()
         read = partial(header.read, cluster._handle.descriptor, "used_at")

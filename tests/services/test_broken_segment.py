@@ -32,7 +32,7 @@ def save_then_repair(cluster, *arguments, **options):
 def test_service_saves_all_keys_behind_a_corrupt_page_map(
     unit, name, tmp_path, monkeypatch, repairer
 ):
-    monkeypatch.setattr("dsm_native.cluster.settings.default_node_count", lambda: 1)
+    monkeypatch.setattr("dsm_native._cluster.settings.default_node_count", lambda: 1)
     start = partial(dsm.open, name, data_dir=tmp_path, checkpoint_interval=3600, **SHAPE)
     keys = list(range(100_000))
     with start(nodes=1 if repairer == "node" else None) as cluster:

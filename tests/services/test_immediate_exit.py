@@ -18,7 +18,7 @@ from dsm_native._store.checkpoints import directory, schedule
 JOB = """
 import fcntl, os, signal, sys, threading, time, dsm_native as dsm
 from dsm_native._store.checkpoints import directory, pending, timer
-from dsm_native.cluster import immediate_exit
+from dsm_native._cluster import immediate_exit
 name, folder, place = sys.argv[1:]
 timer.FINAL_TIMEOUT_S = 3600
 immediate_exit.is_in_container = lambda: place == "container"

@@ -14,11 +14,11 @@ from units import unit_fixture  # noqa: F401
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of, read_state
 from dsm_native._base.unit import is_locked
+from dsm_native._cluster.expiry import end_if_expired
 from dsm_native._native.lifetime import header, rules
 from dsm_native._store.checkpoints import latest, schedule
 from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native.cli import main
-from dsm_native.cluster.expiry import end_if_expired
 
 SERVICE = """
 import os, sys, time, dsm_native as dsm

@@ -20,7 +20,7 @@ HANDLERS = {
         "_native/sqlite/connections.pyx",
         "cache/maintenance.py",
         "cache/maintenance.py",
-        "cluster/refusals.py",
+        "_cluster/refusals.py",
         "managed/owned/holds.py",
         "managed/owned/holds.py",
         "_tasks/scheduling/diverted.py",
@@ -42,7 +42,7 @@ HANDLERS = {
         "_tasks/scheduling/scheduler.py",
     ],
     "the child must save its writes at `os._exit`": ["_native/upstream.py"],
-    "another library owns the state": ["cluster/cluster.py", "socketio.py"],
+    "another library owns the state": ["_cluster/cluster.py", "socketio.py"],
     "the child of a task retains the state, and other children do not": ["nodes/preparation.py"],
     "reading the pid would add a system call to each task or operation": [
         "_native/arrays/array.pyx",

@@ -59,10 +59,9 @@ PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 # The packages and modules of dsm_native, low to high. Each imports only earlier ones.
 PYTHON_ORDER = [
     "_checkout", "_stored", "exceptions", "_native", "_base", "testing", "_values", "_store",
-    "_tasks", "stores", "_etcd", "prometheus", "dashboard", "cluster", "_worker", "node",
-    "resident_main", "_guard_actions", "pools", "managed", "mp", "scale", "joblib_backend",
-    "django", "cachelib", "flask", "dogpile", "limits", "channels", "socketio", "torch", "chaos",
-    "cli", "__main__", "__init__",
+    "_tasks", "stores", "_etcd", "prometheus", "_cluster", "node", "resident_main",
+    "_guard_actions", "managed", "mp", "scale", "joblib_backend", "django", "cachelib", "flask",
+    "dogpile", "limits", "channels", "socketio", "torch", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip
 
 

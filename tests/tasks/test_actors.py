@@ -15,8 +15,8 @@ from journal import Journal
 from processes import await_exit, await_removal, eventually, run
 
 import dsm_native as dsm
+from dsm_native._cluster.dashboard.page import _actors
 from dsm_native.cli.top import resident_lines
-from dsm_native.dashboard.page import _actors
 
 TIMEOUT_S = 60
 

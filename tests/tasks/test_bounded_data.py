@@ -16,11 +16,11 @@ from members import await_idle_nodes
 from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
+from dsm_native._cluster.pools.results import AsyncResult
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES
 from dsm_native._tasks.scheduling import dispatcher, task_payloads
 from dsm_native._tasks.scheduling.spill import SpillFile
 from dsm_native.joblib_backend import ClusterBackend
-from dsm_native.pools.results import AsyncResult
 
 MIB = 1 << 20
 

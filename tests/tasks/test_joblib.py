@@ -167,7 +167,7 @@ def test_more_jobs_than_nodes_run_at_once(cluster, monkeypatch):
 
 def test_added_nodes_serve_later_calls_until_the_cluster_is_closed(name, monkeypatch):
     monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 3600)
-    monkeypatch.setattr("dsm_native.cluster.settings.default_node_count", lambda: 2)
+    monkeypatch.setattr("dsm_native._cluster.settings.default_node_count", lambda: 2)
     with dsm.open(name, stripes=16) as cluster:  # it has no process yet
         together = cluster.barrier("together", 3, timeout=90)
 

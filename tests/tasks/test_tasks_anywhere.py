@@ -18,7 +18,7 @@ from members import await_idle_nodes
 from processes import eventually, expect_line, started
 
 import dsm_native as dsm
-from dsm_native.cluster.tasks import _creation_lock
+from dsm_native._cluster.tasks import _creation_lock
 
 lock = threading.RLock()
 

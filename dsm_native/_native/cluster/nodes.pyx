@@ -1,7 +1,7 @@
 # The node table, stripe placement and the progress of a rebalance. The rules are in
 # csrc/mem/nodes.h, csrc/node/node_lifecycle.h and csrc/node/balance.h.
 #
-# These functions wait for the registry lock at most. cluster/elastic.py waits for the results.
+# These functions wait for the registry lock at most. _cluster/elastic.py waits for the results.
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 
 from dsm_native._native.values.codec cimport encode_key

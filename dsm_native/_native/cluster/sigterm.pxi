@@ -1,4 +1,4 @@
-# A native handler that reports SIGTERM to a waiting thread, for cluster/sigterm.py.
+# A native handler that reports SIGTERM to a waiting thread, for _cluster/sigterm.py.
 #
 # A Python handler alone is not enough. Only the main thread can set one, and it does not run while
 # that thread stays in a native call. In a forked child, this handler takes the default action.

@@ -1,6 +1,6 @@
 """The time limits of exits, in seconds. Each outer limit follows from those of its steps."""
 
-# The steps of a node, a deputy or an actor (_worker/exit.py).
+# The steps of a node, a deputy or an actor (_cluster/worker/exit.py).
 BUSY_S = 0.5  # for a running task, call or thread to notice a stop
 EXIT_S = 4.0  # for exit handlers, finalizers and open files
 FLUSH_S = 1.0  # for a reader to consume the last output

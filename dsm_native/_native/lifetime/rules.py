@@ -2,7 +2,7 @@
 
 The core removes only clusters without a checkpoint schedule on its own (csrc/node/lifetime.h), and
 an owned cluster whose processes were all killed. Every other removal follows this table. Unsaved
-values of a write-back cache and detached tasks hold a cluster too (cluster/expiry.py).
+values of a write-back cache and detached tasks hold a cluster too (_cluster/expiry.py).
 """
 
 KEEP, SAVE, REMOVE = "keep", "save", "remove"

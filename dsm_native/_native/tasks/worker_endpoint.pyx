@@ -1,7 +1,7 @@
 # The node's end of all mailboxes: it claims, runs and answers tasks from any process.
 #
 # This module handles plain and pickled arguments and results. It passes large values, errors and
-# functions to _worker/runner.py. Each result is published before the next task starts, so a kill
+# functions to _cluster/worker/runner.py. Each result is published before the next task starts, so a kill
 # loses at most the running task. Replies to a submitter that is stopped or busy are deferred, so
 # that it delays no other process.
 #

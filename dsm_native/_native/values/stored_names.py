@@ -41,6 +41,8 @@ MOVED = {
     "tasks": "_tasks.scheduling",
     "residents": "_tasks.residents",
     "etcd": "_etcd",
+    "cluster": "_cluster",
+    "pools": "_cluster.pools",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

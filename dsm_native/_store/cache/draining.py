@@ -3,7 +3,7 @@
 The process that ends the cluster may not know a cache's backing store, as when only tasks use it.
 It stores a request. A process that uses the cache marks that as taken, flushes and deletes it. A
 request that a kill leaves behind causes at most one early flush. Values that remain unsaved hold
-the cluster (cluster/expiry.py).
+the cluster (_cluster/expiry.py).
 """
 
 from __future__ import annotations

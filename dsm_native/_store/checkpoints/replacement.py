@@ -4,7 +4,7 @@ The control header names the checkpoint that the cluster last wrote there or was
 directory was replaced if its newest checkpoint is neither that one nor a later one of the cluster.
 
 While no process uses the cluster, the directory is the data: a save then goes to `set-aside/`, and
-the next opener restores the directory (cluster/leftovers.py). While the cluster is in use, the
+the next opener restores the directory (_cluster/leftovers.py). While the cluster is in use, the
 directory's checkpoints move to `set-aside/` instead.
 
 A backup arrives file by file, in any order and without the lock. An unused cluster therefore adds

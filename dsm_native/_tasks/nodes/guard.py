@@ -102,7 +102,7 @@ class Guard:
 
     @property
     def may_be_held(self) -> bool:
-        """Whether only cluster/expiry.py can tell that the cluster may end."""
+        """Whether only _cluster/expiry.py can tell that the cluster may end."""
         return header.read(self.descriptor, "held") != 0
 
     @property

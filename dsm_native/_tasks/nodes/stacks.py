@@ -23,7 +23,7 @@ _NAME = "dsm-stack"
 _OUTER_FILES = [
     f"{PACKAGE_PARENT}/dsm_native/{name}"
     for name in (
-        "_worker/runner.py",
+        "_cluster/worker/runner.py",
         "_tasks/scheduling/deputies.py",
         "scale/batches.py",
         "scale/messages.py",

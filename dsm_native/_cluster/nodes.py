@@ -8,12 +8,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.spare_nodes import remove_idle
+from dsm_native._cluster.state import ClusterState
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import suspected, watching
 from dsm_native._native.cluster.nodes import WEIGHT_ONE, node_table
 from dsm_native._native.parsing import Count
 from dsm_native._store.health.subscription import Subscription
-from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -169,7 +169,7 @@ class Nodes(ClusterState):
     @property
     def faults(self) -> Faults:
         """Fault injection: kill, pause and corrupt nodes. Its methods need `faults=True`."""
+        from dsm_native._cluster.recovery import list_pending
         from dsm_native._store.health.injection import Faults
-        from dsm_native.cluster.recovery import list_pending
 
         return Faults(self._handle, partial(list_pending, self._handle))

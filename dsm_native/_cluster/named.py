@@ -14,10 +14,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_object_name
+from dsm_native._cluster.state import ClusterState
 from dsm_native._native.cluster.members import limit_dead_holders
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._store.health.log import log_setting
-from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import stale_segments
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
+from dsm_native._cluster.residents import has_residents
 from dsm_native._native.cluster.census import list_records, measure_objects
 from dsm_native._native.cluster.check import counters
 from dsm_native._native.cluster.handle import Handle
@@ -31,11 +32,10 @@ from dsm_native._store.health.stats import shared_by_name
 from dsm_native._store.regions.replicated import ReplicatedRegion
 from dsm_native._store.sync import channels, queues
 from dsm_native._tasks.nodes.lifetimes import LINGER_MAX_S
-from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native._cluster.cluster import Cluster
 
 _REPLICA = re.compile(OWN_REGIONS + r"replica\.(\d+)\.\d+")  # with the number of its region
 _STORE_FILE = "store file"  # its key among the names of segments

@@ -8,16 +8,16 @@ from typing import Any, cast
 
 from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.pools.mapping import PoolCalls
+from dsm_native._cluster.pools.results import ResultIterator
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.attached import reattach
 from dsm_native._stored import stably_named
 from dsm_native._tasks.scheduling.executor import ClusterExecutor, submitter_of
 from dsm_native._tasks.scheduling.submitter import Submitter
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.pools.mapping import PoolCalls
-from dsm_native.pools.results import ResultIterator
 
 
 class Pool(PoolCalls):

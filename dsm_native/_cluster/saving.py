@@ -18,6 +18,8 @@ from dsm_native._base.log import log_error, warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import NODES_MAX
+from dsm_native._cluster.expiry import describe_hold, has_write_back_cache
+from dsm_native._cluster.residents import Residents, has_residents
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import fail_exit, set_linger
@@ -35,8 +37,6 @@ from dsm_native._store.checkpoints.visits import (
     promise_save,
 )
 from dsm_native._tasks.nodes.lifetimes import ensure_guard
-from dsm_native.cluster.expiry import describe_hold, has_write_back_cache
-from dsm_native.cluster.residents import Residents, has_residents
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ class Saving(Residents):
         processes = upstream.find_imported("multiprocessing")
         is_worker = processes is not None and processes.parent_process() is not None
         if attached.own() is None and (has_settings or not is_worker):  # a pool ends its workers
-            import dsm_native.cluster.immediate_exit  # noqa: F401 - or each forked child would
+            import dsm_native._cluster.immediate_exit  # noqa: F401 - or each forked child would
 
             self._saver_pids |= {os.getpid()}
             promise_save(handle, True)
@@ -146,7 +146,7 @@ class Saving(Residents):
         """Save at SIGTERM and at `os._exit`. Call it only if the cluster has a place to save to."""
         own: Any = attached.own()
         if own is None or not own._postpones_sigterm:
-            from dsm_native.cluster import sigterm
+            from dsm_native._cluster import sigterm
 
             sigterm.register(self._handle, self._save_at_sigterm)
             _protected[self._handle] = self
@@ -170,8 +170,8 @@ class Saving(Residents):
         """Save, unless another client will do so. See immediate_exit.py."""
         if not self._saver_pids or (stored := schedule.read_schedule(handle)) is None:
             return
+        from dsm_native._cluster.immediate_exit import save_unless_blocked, will_client_save
         from dsm_native._store.checkpoints.directory import is_caller_writing
-        from dsm_native.cluster.immediate_exit import save_unless_blocked, will_client_save
 
         promise_save(handle, False)  # first, so that two exits cannot rely on each other
         if is_caller_writing() or self._save_lock.get().is_holder_suspended:
@@ -416,6 +416,6 @@ class Saving(Residents):
         if (descriptor := _directory_locks.get().pop(self._handle, None)) is not None:
             os.close(descriptor)
         if _protected.pop(self._handle, None) is not None:
-            from dsm_native.cluster import sigterm
+            from dsm_native._cluster import sigterm
 
             sigterm.unregister(self._handle)

@@ -12,6 +12,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from dsm_native._base.printable import escape_markup, format_size
+from dsm_native._cluster.dashboard.history import History
+from dsm_native._cluster.dashboard.stream import Stream, line, outages_of
 from dsm_native._native import steady_time as time
 from dsm_native._store.health.metrics import LOCK_NAME_MAX
 from dsm_native._store.health.stats import (
@@ -26,8 +28,6 @@ from dsm_native._store.health.stats import (
     state_text,
     ttl_text,
 )
-from dsm_native.dashboard.history import History
-from dsm_native.dashboard.stream import Stream, line, outages_of
 
 UNBROKEN_CHARACTERS_MAX = 16
 ROWS_MAX = 12

@@ -6,7 +6,7 @@ stop, the exiting thread can still read the data, but its writes raise ClosedErr
 
 The main thread takes the steps. Another thread or process kills a worker that exceeds the time
 limit (_native/lifetime/limits.py). A signal ends a worker without any step, but SIGTERM first flushes its
-write-back caches (cluster/sigterm.py, residents/actor_process.py).
+write-back caches (_cluster/sigterm.py, residents/actor_process.py).
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base import ending
 from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, guarded
+from dsm_native._cluster.cluster import Cluster, _close_all
+from dsm_native._cluster.worker import objects
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster.members import report_restart
@@ -38,13 +40,11 @@ from dsm_native._store import attached
 from dsm_native._tasks.nodes import open_files, output, subprocesses
 from dsm_native._tasks.nodes.open_files import get_descriptor, is_wrapped
 from dsm_native._tasks.scheduling.nesting import end_at_once
-from dsm_native._worker import objects
-from dsm_native.cluster.cluster import Cluster, _close_all
 from dsm_native.exceptions import ClosedError, DSMError
 
 if TYPE_CHECKING:
+    from dsm_native._cluster.worker.runner import TaskRunner
     from dsm_native._tasks.residents.actor_process import ActorProcess
-    from dsm_native._worker.runner import TaskRunner
 
 POLL_S = 0.005
 Step = Callable[[], object]

@@ -15,6 +15,9 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base import ending
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.worker_defaults import WorkerState
+from dsm_native._cluster.residents import Caretaker
+from dsm_native._cluster.worker.exit import flush_output, list_write_back_caches
+from dsm_native._cluster.worker.initialized_places import InitializedPlaces
 from dsm_native._native import open_items
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
@@ -33,9 +36,6 @@ from dsm_native._tasks.scheduling.outcomes import failure, shorten_failure
 from dsm_native._tasks.scheduling.payloads import CALLS, Payloads
 from dsm_native._tasks.scheduling.spill import SpillFile
 from dsm_native._tasks.shipping.namespaces import Namespaces
-from dsm_native._worker.exit import flush_output, list_write_back_caches
-from dsm_native._worker.initialized_places import InitializedPlaces
-from dsm_native.cluster.residents import Caretaker
 from dsm_native.exceptions import ClosedError, CodeMismatchError, CorruptError, DSMError
 
 if TYPE_CHECKING:

@@ -16,6 +16,8 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.log import warn
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.residents import has_residents
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.frames import record_at
 from dsm_native._native.checkpoints.reload import Reloader
@@ -58,8 +60,6 @@ from dsm_native._store.health.detection import Detection
 from dsm_native._store.regions.kinds import choose_nodes
 from dsm_native._store.sync.channel_numbers import continue_numbering
 from dsm_native._tasks.nodes.lifetimes import resume_if_held
-from dsm_native.cluster.cluster import Cluster
-from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 
 _CLOCKS = ("taken_at", "monotonic")

@@ -7,10 +7,10 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_flag, check_lock_timeout
+from dsm_native._cluster.data import Data
+from dsm_native._cluster.nodes import Nodes
 from dsm_native._native.parsing import AnyPath, Duration
 from dsm_native._tasks.nodes.lifetimes import request_nodes
-from dsm_native.cluster.data import Data
-from dsm_native.cluster.nodes import Nodes
 from dsm_native.exceptions import NodeLostError
 
 if TYPE_CHECKING:

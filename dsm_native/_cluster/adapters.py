@@ -19,6 +19,10 @@ from typing import Any, NamedTuple
 from dsm_native._base import stale_segments
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_flag, check_name, redact
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.opening import check_as_visitor
+from dsm_native._cluster.opening import open as open_cluster
+from dsm_native._cluster.settings import ClusterSettings
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import sizes
@@ -30,10 +34,6 @@ from dsm_native._store.cache.storage import Storage
 from dsm_native._store.cache.waiting import run_locked
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.sync.locks import Lock
-from dsm_native.cluster.cluster import Cluster
-from dsm_native.cluster.opening import check_as_visitor
-from dsm_native.cluster.opening import open as open_cluster
-from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import UsageError, VersionConflictError
 
 LINGER_S = 60.0

@@ -17,6 +17,7 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of, excluding_clients, is_used
+from dsm_native._cluster.expiry import adopt
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native._native.lifetime import header
 from dsm_native._store.checkpoints import replacement, schedule, timer
@@ -28,7 +29,6 @@ from dsm_native._store.checkpoints.request import SavingRequest
 from dsm_native._store.checkpoints.set_aside import prune_sets
 from dsm_native._store.checkpoints.visits import attach_reader, count_finished_visits
 from dsm_native._store.health.log import INFO, get_logger
-from dsm_native.cluster.expiry import adopt
 from dsm_native.exceptions import (
     ClosedError,
     ClusterNotFoundError,

@@ -23,6 +23,7 @@ from dsm_native._base.validation import (
     check_seconds,
     check_size,
 )
+from dsm_native._cluster.tasks import Tasks
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_kill, signal_node, watching
@@ -49,7 +50,6 @@ from dsm_native._tasks.nodes.lifetimes import (
     record_environment,
     request_nodes,
 )
-from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError
 
 if TYPE_CHECKING:

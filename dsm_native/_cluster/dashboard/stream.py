@@ -14,7 +14,7 @@ from math import ceil
 from typing import TYPE_CHECKING
 
 from dsm_native._base.printable import escape_markup
-from dsm_native.dashboard.history import SPAN_S, Bar, Lane
+from dsm_native._cluster.dashboard.history import SPAN_S, Bar, Lane
 
 if TYPE_CHECKING:
     from dsm_native._store.health.failures import Failure

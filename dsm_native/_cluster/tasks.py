@@ -16,11 +16,11 @@ from dsm_native._base import ending
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_flag, check_seconds
+from dsm_native._cluster.data import Data
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._store import attached
 from dsm_native._store.regions.region import Region
 from dsm_native._tasks.shipping.import_guard import enclosing
-from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError, UsageError
 
 if TYPE_CHECKING:  # a node needs none of these before its first task

@@ -14,9 +14,9 @@ import re
 import psutil
 
 from dsm_native._base import stale_segments
+from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
 from dsm_native._native.lifetime.proc import list_mappings
-from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError
 
 GRACE_S = 3.0  # for processes that are already exiting

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from dsm_native._base.validation import OWN_REGIONS, check_level, check_region_name
+from dsm_native._cluster.state import ClusterState
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import RegionReader
 from dsm_native._store.regions.hidden import expiring_regions
@@ -19,7 +20,6 @@ from dsm_native._store.regions.kinds import open_region
 from dsm_native._store.regions.region import DirectRegion, Region
 from dsm_native._store.regions.transaction import RETRIES, Result, Transaction
 from dsm_native._tasks.nodes.lifetimes import request_nodes
-from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,

@@ -35,13 +35,13 @@ import dsm_native._store.health.reports
 import dsm_native._store.regions.replicated  # noqa: F401
 from dsm_native._base.threads import join_unless_in_hub
 from dsm_native._base.validation import check_count
+from dsm_native._cluster.dashboard.history import History
+from dsm_native._cluster.dashboard.page import Page, frame
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.health.metrics import CONTENT_TYPE
-from dsm_native.dashboard.history import History
-from dsm_native.dashboard.page import Page, frame
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
 from dsm_native.prometheus import generate_latest
 

@@ -15,6 +15,9 @@ from posix import urandom
 from typing import Any
 
 from dsm_native._base.log import warn
+from dsm_native._cluster.cluster import fill_hidden
+from dsm_native._cluster.restore import Loader
+from dsm_native._cluster.settings import ClusterSettings
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.budget import UNLIMITED, Budget, lend_margin
 from dsm_native._native.cluster.handle import Handle
@@ -33,9 +36,6 @@ from dsm_native._store.checkpoints.schedule import record_checkpoint
 from dsm_native._store.checkpoints.set_aside import record_source
 from dsm_native._store.health.log import INFO, get_logger
 from dsm_native._store.sync.channel_numbers import resume_log, start_log
-from dsm_native.cluster.cluster import fill_hidden
-from dsm_native.cluster.restore import Loader
-from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, CorruptError, StoreFullError, UsageError
 
 

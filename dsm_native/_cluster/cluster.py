@@ -32,6 +32,15 @@ from dsm_native._base.validation import (
     check_size,
     cluster_name_of,
 )
+from dsm_native._cluster.elastic import PACE_MAX, Elastic
+from dsm_native._cluster.expiry import end_if_expired
+from dsm_native._cluster.maintenance import Maintenance
+from dsm_native._cluster.named import NamedObjects
+from dsm_native._cluster.refusals import Refusals
+from dsm_native._cluster.residents import awaiting_residents, leave_held_tasks, watch_held_tasks
+from dsm_native._cluster.saving import Saving
+from dsm_native._cluster.settings import ClusterSettings, default_node_count
+from dsm_native._cluster.tasks import Tasks
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
@@ -49,21 +58,12 @@ from dsm_native._tasks.nodes.lifetimes import (
     revive,
 )
 from dsm_native._tasks.shipping import import_guard
-from dsm_native.cluster.elastic import PACE_MAX, Elastic
-from dsm_native.cluster.expiry import end_if_expired
-from dsm_native.cluster.maintenance import Maintenance
-from dsm_native.cluster.named import NamedObjects
-from dsm_native.cluster.refusals import Refusals
-from dsm_native.cluster.residents import awaiting_residents, leave_held_tasks, watch_held_tasks
-from dsm_native.cluster.saving import Saving
-from dsm_native.cluster.settings import ClusterSettings, default_node_count
-from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
 
 if TYPE_CHECKING:
+    from dsm_native._cluster.dashboard.server import Dashboard
     from dsm_native._store.checkpoints.loss_filler import LossFiller
     from dsm_native._store.health.detection import Detection
-    from dsm_native.dashboard.server import Dashboard
 
 DEFAULT_REGION = "default"
 FINALIZER_PRIORITY = -1000  # runs after the other finalizers of `multiprocessing`
@@ -313,7 +313,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
             channels, held locks, actors, detached tasks and background failures. "bytes" has the
             size of each object, and "memory" divides the shared memory by use.
         """
-        from dsm_native.cluster.inventory import take_inventory
+        from dsm_native._cluster.inventory import take_inventory
 
         remove_idle(self._handle)
         return take_inventory(self)
@@ -334,7 +334,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
             UsageError: If the port is in use.
             ClosedError: If the cluster is closed.
         """
-        from dsm_native.dashboard.server import Dashboard
+        from dsm_native._cluster.dashboard.server import Dashboard
 
         if self._handle.closed:
             raise ClosedError(f"cannot start the dashboard: cluster {self.name!r} is closed")

@@ -23,6 +23,10 @@ from dsm_native._base.validation import (
     check_name,
     cluster_name_of,
 )
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.expiry import end_if_expired
+from dsm_native._cluster.residents import resume_residents
+from dsm_native._cluster.settings import ClusterSettings
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header, rules
@@ -33,10 +37,6 @@ from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native._store.regions.region import Region
 from dsm_native._stored import stably_named
 from dsm_native._tasks.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, request_nodes, revive
-from dsm_native.cluster.cluster import Cluster
-from dsm_native.cluster.expiry import end_if_expired
-from dsm_native.cluster.residents import resume_residents
-from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import (
     ClosedError,
     ClusterExistsError,
@@ -414,7 +414,7 @@ def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingReques
     while True:
         end_if_expired(name, rules.REOPEN)
         if saving is not None and saving.restores:
-            from dsm_native.cluster.leftovers import remove_if_superseded
+            from dsm_native._cluster.leftovers import remove_if_superseded
 
             remove_if_superseded(saving)
         if settings.may_conflict:
@@ -430,7 +430,7 @@ def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingReques
         try:
             if saving is None or not saving.restores:
                 return settings.create(name, owned=False)
-            from dsm_native.cluster.resuming import create_restored
+            from dsm_native._cluster.resuming import create_restored
 
             return create_restored(saving, settings)
         except ClusterExistsError:  # another process created it first, however long that took

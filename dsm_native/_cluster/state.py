@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from dsm_native._native.weak_set import WeakSet
 
 if TYPE_CHECKING:
+    from dsm_native._cluster.refusals import Refusals
     from dsm_native._native.cluster.handle import Handle
     from dsm_native._store.cache.cache import Cache
     from dsm_native._store.health.subscription import Subscription
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from dsm_native._tasks.scheduling.nesting import Subtasks
     from dsm_native._tasks.scheduling.scheduler import Scheduler
     from dsm_native._tasks.scheduling.submitter import Submitter
-    from dsm_native.cluster.refusals import Refusals
 
 
 class ClusterState:

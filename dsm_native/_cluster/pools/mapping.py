@@ -8,6 +8,7 @@ from pickle import PicklingError
 from typing import Any, TypeVar
 
 from dsm_native._base.progress import check_progress, open_progress
+from dsm_native._cluster.pools.results import AsyncResult, ResultIterator, count_known
 from dsm_native._native.parsing import Count, parse_count
 from dsm_native._native.tasks.worker_channel import MapResults, Supply
 from dsm_native._native.weak_set import WeakSet
@@ -24,7 +25,6 @@ from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable
 from dsm_native.exceptions import DSMError
-from dsm_native.pools.results import AsyncResult, ResultIterator, count_known
 
 CHUNK_MAX = 1 << 30
 CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`

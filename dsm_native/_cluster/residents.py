@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._cluster.state import ClusterState
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
 from dsm_native._store.checkpoints.scope import has_held_tasks
-from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import ClosedError, DSMError
 
 if TYPE_CHECKING:
