@@ -94,6 +94,7 @@ if TYPE_CHECKING:
     from dsm_native._etcd.queue import EtcdQueue as EtcdQueue
     from dsm_native._etcd.region import EtcdRegion as EtcdRegion
     from dsm_native._etcd.url import EtcdURL
+    from dsm_native._managers.manager import Manager
     from dsm_native._native.cluster.ring import HashRing
     from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
     from dsm_native._native.parsing import AnyPath, Count, Duration, Size
@@ -154,7 +155,6 @@ if TYPE_CHECKING:
         TaskTimeoutError,
         WorkerLostError,
     )
-    from dsm_native.managed.manager import Manager
 
 __version__ = "0.8.0"
 
@@ -316,7 +316,7 @@ _EXPORTS = (
     ("_store.health.links", False, "Link Links"),
     ("_store.health.losses", False, "LossReport"),
     ("_store.health.reports", False, "CheckReport NodeInfo Rebalance"),
-    ("managed.manager", False, "Manager"),
+    ("_managers.manager", False, "Manager"),
     ("_cluster.pools.pool", False, "Pool"),
     ("_store.regions.clock", False, "Clock"),
     ("_store.regions.consensus", False, "ConsensusRegion ConsensusStatus"),

@@ -16,15 +16,15 @@ from typing import Any
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.standard_streams import fill_closed_streams
+from dsm_native._managers import manager
+from dsm_native._managers.owned import primitives, semaphores
+from dsm_native._managers.owned.dicts import DictProxy, NamespaceProxy, SetProxy
+from dsm_native._managers.owned.lists import ArrayProxy, ListProxy, ValueProxy
+from dsm_native._managers.owned.owner import Owner, find_owner
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.sync import locks
 from dsm_native.exceptions import ClosedError
-from dsm_native.managed import manager
-from dsm_native.managed.owned import primitives, semaphores
-from dsm_native.managed.owned.dicts import DictProxy, NamespaceProxy, SetProxy
-from dsm_native.managed.owned.lists import ArrayProxy, ListProxy, ValueProxy
-from dsm_native.managed.owned.owner import Owner, find_owner
 from dsm_native.mp.private_members import declare_absent
 
 # The method names are those of `multiprocessing`, and the base class has the docstrings.

@@ -24,8 +24,8 @@ from passing_commit import ABSENT, PassingRegion, await_commit
 
 import dsm_native as dsm
 from dsm_native._cluster.pools import results
-from dsm_native.managed import dicts, lists, tree
-from dsm_native.managed.proxy import REGION
+from dsm_native._managers import dicts, lists, tree
+from dsm_native._managers.proxy import REGION
 
 CLEAN = multiprocessing.get_context("forkserver")
 

@@ -45,7 +45,7 @@ def drop(name, is_in_cycle):
     discard(name, is_in_cycle)
     return await_true(lambda: claim.holders is None)  # a pool's thread may still be ending a call
 def are_freed(shelf, names):
-    sys.modules["dsm_native.managed.owned.holds"].collect()
+    sys.modules["dsm_native._managers.owned.holds"].collect()
     keys = set().union(*map(KEYS.get, names)) - {shelf._owner.hold.claim.key}
     return not any(key in shelf._owner.holders._region or key[1] in shelf._region for key in keys)
 def obey(connection, proxies):

@@ -19,8 +19,8 @@ from small_shm import run_in_small_memory
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native.managed import tree
-from dsm_native.managed.owned import bundles, packed_tree, spare, table
+from dsm_native._managers import tree
+from dsm_native._managers.owned import bundles, packed_tree, spare, table
 
 FORK = mp.get_context("fork")
 LARGE = "x" * 2000  # is too large for a row or a leaf
@@ -105,7 +105,7 @@ def test_shutdown_frees_only_its_own_objects(manager):
 def test_script_exits_although_a_child_waits(ending, output):
     ended = run(f"""
 import time, dsm_native.mp as mp
-from dsm_native.managed.owned import owner
+from dsm_native._managers.owned import owner
 owner.ABANDONED_WAIT_S = 0
 def serve():
     started.set()
@@ -128,7 +128,7 @@ started.wait()
 def test_child_waits_for_a_slow_producer_after_the_script_has_ended(is_thread):
     ended = run(f"""
 import threading, dsm_native.mp as mp
-from dsm_native.managed.owned import owner, stalemate
+from dsm_native._managers.owned import owner, stalemate
 owner.ABANDONED_WAIT_S, owner.SLICE_S, stalemate.REPORT_VALID_S = 0, 0.01, 0.05
 fork, report = mp.get_context("fork"), stalemate.report_wait
 stalemate.report_wait = lambda region: reports.release() or report(region)

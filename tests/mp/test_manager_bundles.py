@@ -9,7 +9,7 @@ from small_shm import run_in_small_memory
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native.managed.owned.bundles import REFERENCE_MIN
+from dsm_native._managers.owned.bundles import REFERENCE_MIN
 
 FORK = mp.get_context("fork")
 

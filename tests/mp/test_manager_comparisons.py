@@ -15,9 +15,9 @@ from campaigns import choose_seed, length
 
 import dsm_native as dsm
 from dsm_native import mp
+from dsm_native._managers import tree
+from dsm_native._managers.owned import dicts, packed_tree
 from dsm_native._native.values import entries
-from dsm_native.managed import tree
-from dsm_native.managed.owned import dicts, packed_tree
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 

@@ -15,8 +15,8 @@ import pytest
 from processes import TIMEOUT_S, eventually, run
 
 from dsm_native import mp
+from dsm_native._managers.owned import children, holders, holds, spare
 from dsm_native._native.primitives.sync import named_objects
-from dsm_native.managed.owned import children, holders, holds, spare
 
 FORK = mp.get_context("fork")
 LARGE = "x" * 20_000

@@ -57,7 +57,7 @@ assert queue.get(timeout=20) == 1 and not array.any()
 
 def test_exception_that_the_parent_handles_ends_no_manager_of_its_child():
     source = """
-from dsm_native.managed.owned import owner
+from dsm_native._managers.owned import owner
 def use(event):
     while event._owner.check() == owner.RUNNING:
         event.wait(0.01)

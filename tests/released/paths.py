@@ -56,8 +56,8 @@ def reconstructors() -> Iterator[object]:
                         callee = ast.unparse(node.value.elts[0])
                         if "self" not in callee:
                             yield eval(callee, namespace)
-    importlib.import_module("dsm_native.managed.manager")  # a proxy's pickle names its class
-    yield from importlib.import_module("dsm_native.managed.proxy").Proxy.__subclasses__()
+    importlib.import_module("dsm_native._managers.manager")  # a proxy's pickle names its class
+    yield from importlib.import_module("dsm_native._managers.proxy").Proxy.__subclasses__()
 
 
 def own_paths(things: Iterable[object]) -> set[str]:

@@ -15,7 +15,7 @@ import pytest
 from sources import ROOT, found, text
 
 import dsm_native as dsm
-from dsm_native.managed.proxy import Proxy
+from dsm_native._managers.proxy import Proxy
 
 sys.path.append(str(ROOT))
 
@@ -43,7 +43,7 @@ def name_of(kind):
 def public_classes():
     pages = "".join(map(text, found("docs/api/*.md")))
     documented = map(pkgutil.resolve_name, re.findall(r"autoclass:: ([\w.]+)", pages))
-    importlib.import_module("dsm_native.managed.manager")  # defines the proxies
+    importlib.import_module("dsm_native._managers.manager")  # defines the proxies
     candidates = [*(getattr(dsm, name) for name in dsm.__all__), *documented]
     # benches/sync/mp_manager.py measures the proxies of `mp.Manager`.
     proxies = [kind for kind in Proxy.__subclasses__() if ".owned." not in kind.__module__]

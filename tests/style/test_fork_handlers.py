@@ -21,8 +21,8 @@ HANDLERS = {
         "cache/maintenance.py",
         "cache/maintenance.py",
         "_cluster/refusals.py",
-        "managed/owned/holds.py",
-        "managed/owned/holds.py",
+        "_managers/owned/holds.py",
+        "_managers/owned/holds.py",
         "_tasks/scheduling/diverted.py",
     ],
     "the child must release a descriptor or mapping, even if it never calls the package": [

@@ -60,7 +60,7 @@ PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 PYTHON_ORDER = [
     "_checkout", "_stored", "exceptions", "_native", "_base", "testing", "_values", "_store",
     "_tasks", "stores", "_etcd", "prometheus", "_cluster", "node", "resident_main",
-    "_guard_actions", "managed", "mp", "scale", "joblib_backend", "django", "cachelib", "flask",
+    "_guard_actions", "_managers", "mp", "scale", "joblib_backend", "django", "cachelib", "flask",
     "dogpile", "limits", "channels", "socketio", "torch", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip
 

@@ -1,4 +1,4 @@
-# The format of bundles. managed/owned/bundles.py describes their life cycle.
+# The format of bundles. _managers/owned/bundles.py describes their life cycle.
 #
 #   bundle     the 32-bit offsets of SLOTS cells and of their end, then the cells
 #   reference  a number with the bit IN_BUNDLE; its low six bits are a slot

@@ -15,7 +15,7 @@ borrowed = []
 @cython.final
 @cython.no_gc
 cdef class Hold:
-    """Leaves all work to its claim (managed/owned/holds.py), which refers to it only weakly."""
+    """Leaves all work to its claim (_managers/owned/holds.py), which refers to it only weakly."""
 
     cdef object __weakref__
     cdef public object claim

@@ -1,5 +1,5 @@
 # The format of a dict of `mp.Manager`: a log-structured merge tree of immutable runs.
-# managed/owned/table.py stores the runs and commits changes.
+# _managers/owned/table.py stores the runs and commits changes.
 #
 #   row   Row, the key's address, a cell with the key unless it is its address, the value's cell
 #   run   RunHeader, rows by ordinal, their offsets, a hash table of offsets

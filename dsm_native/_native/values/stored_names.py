@@ -43,6 +43,7 @@ MOVED = {
     "etcd": "_etcd",
     "cluster": "_cluster",
     "pools": "_cluster.pools",
+    "managed": "_managers",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

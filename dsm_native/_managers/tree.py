@@ -24,6 +24,7 @@ from contextlib import suppress
 from itertools import accumulate, chain
 from typing import Any, TypeVar
 
+from dsm_native._managers.proxy import MISSING, new_number
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native.exceptions import (
     CorruptError,
@@ -33,7 +34,6 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.managed.proxy import MISSING, new_number
 
 LEAF_MAX = 32  # entries in a leaf, and in the tail
 CHILDREN_MAX = 64

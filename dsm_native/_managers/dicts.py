@@ -20,6 +20,8 @@ from collections.abc import Iterable, Iterator, MutableMapping
 from functools import partial
 from typing import Any, Self
 
+from dsm_native._managers.addresses import address_of
+from dsm_native._managers.proxy import MISSING, Proxy, new_number
 from dsm_native._native.waiting import version_of
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native._store.regions.transaction import Transaction, await_commit
@@ -29,8 +31,6 @@ from dsm_native.exceptions import (
     NoReplicasAvailableError,
     VersionConflictError,
 )
-from dsm_native.managed.addresses import address_of
-from dsm_native.managed.proxy import MISSING, Proxy, new_number
 
 CHUNK_MAX = 64
 BATCH = 16  # keys per transaction in `update` and `clear`

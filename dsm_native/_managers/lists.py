@@ -13,6 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence
 from contextlib import contextmanager
 from typing import Any
 
+from dsm_native._managers import tree
+from dsm_native._managers.proxy import MISSING, NUMBER_MIN, Proxy, new_number
+from dsm_native._managers.tree import Snapshot, StaleSnapshotError, Tree
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native._stored import stably_named
 from dsm_native.exceptions import (
@@ -21,9 +24,6 @@ from dsm_native.exceptions import (
     StoreFullError,
     VersionConflictError,
 )
-from dsm_native.managed import tree
-from dsm_native.managed.proxy import MISSING, NUMBER_MIN, Proxy, new_number
-from dsm_native.managed.tree import Snapshot, StaleSnapshotError, Tree
 
 SMALL = 64  # characters or bytes
 _SCALARS = frozenset({float, bool, type(None)})

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
+from dsm_native._managers.dicts import DictProxy
+from dsm_native._managers.lists import ListProxy
+from dsm_native._managers.proxy import Proxy, new_number
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native._stored import stably_named
-from dsm_native.managed.dicts import DictProxy
-from dsm_native.managed.lists import ListProxy
-from dsm_native.managed.proxy import Proxy, new_number
 
 
 @stably_named

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator, MutableSet
 from collections.abc import Set as AbstractSet
 from typing import Any, Self
 
+from dsm_native._managers.addresses import address_of, is_set_view
+from dsm_native._managers.dicts import DictProxy
+from dsm_native._managers.proxy import Proxy
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native._stored import stably_named
-from dsm_native.managed.addresses import address_of, is_set_view
-from dsm_native.managed.dicts import DictProxy
-from dsm_native.managed.proxy import Proxy
 
 
 @stably_named

@@ -8,15 +8,15 @@ from contextlib import suppress
 from multiprocessing import managers as standard
 from typing import Any, Self
 
+from dsm_native._managers import lists, tree, values
+from dsm_native._managers.owned.owner import Owner, Stored, checked
+from dsm_native._managers.owned.packed_tree import PackedTree
+from dsm_native._managers.owned.spare import require_spare
+from dsm_native._managers.proxy import MISSING, new_numbers
 from dsm_native._native.values import entries as codec
 from dsm_native._native.values.hold import Hold
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import ClosedError, DSMError
-from dsm_native.managed import lists, tree, values
-from dsm_native.managed.owned.owner import Owner, Stored, checked
-from dsm_native.managed.owned.packed_tree import PackedTree
-from dsm_native.managed.owned.spare import require_spare
-from dsm_native.managed.proxy import MISSING, new_numbers
 
 # ruff: noqa: D102 - the base classes have the docstrings
 

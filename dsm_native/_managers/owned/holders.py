@@ -29,6 +29,8 @@ from typing import TYPE_CHECKING
 
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._managers.owned.spare import free_spare
+from dsm_native._managers.proxy import managed_region
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native.exceptions import (
@@ -37,8 +39,6 @@ from dsm_native.exceptions import (
     StoreFullError,
     VersionConflictError,
 )
-from dsm_native.managed.owned.spare import free_spare
-from dsm_native.managed.proxy import managed_region
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle

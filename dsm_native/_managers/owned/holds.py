@@ -33,6 +33,9 @@ from multiprocessing import context, popen_fork, reduction
 from typing import Any
 
 from dsm_native._base.per_process import PerHandle
+from dsm_native._managers.owned.children import Child, ForkedChild, SpawnedChild
+from dsm_native._managers.owned.holders import PINNED, Holders, Key, find_holders
+from dsm_native._managers.proxy import new_number
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.values.hold import Hold, arrived, borrowed
@@ -40,9 +43,6 @@ from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store import attached
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError, DSMError
-from dsm_native.managed.owned.children import Child, ForkedChild, SpawnedChild
-from dsm_native.managed.owned.holders import PINNED, Holders, Key, find_holders
-from dsm_native.managed.proxy import new_number
 
 SWEEP_PAUSE_S = 0.005  # between two sweeps, which keeps their share of the time small
 SWEEP_PAUSE_S_PER_TOKEN = 0.0002  # in addition

@@ -18,17 +18,17 @@ from dsm_native._base.validation import check_name
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.opening import open as open_cluster
 from dsm_native._cluster.pools.pool import Pool
+from dsm_native._managers.dicts import DictProxy
+from dsm_native._managers.lists import ListProxy
+from dsm_native._managers.proxy import managed_region
+from dsm_native._managers.sets import SetProxy
+from dsm_native._managers.values import ArrayProxy, NamespaceProxy, ValueProxy
 from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._store.attached import MP_PRIVATE, MP_STORE_FILE, reattach
 from dsm_native._store.sync import barriers, locks, queues
 from dsm_native._tasks.nodes.launch import lacks_interpreter
 from dsm_native.exceptions import SystemCallError
-from dsm_native.managed.dicts import DictProxy
-from dsm_native.managed.lists import ListProxy
-from dsm_native.managed.proxy import managed_region
-from dsm_native.managed.sets import SetProxy
-from dsm_native.managed.values import ArrayProxy, NamespaceProxy, ValueProxy
 
 _RUN = secrets.token_hex(4)
 _NO_CLUSTER: list[Any] = [((), {}), ((None,), {}), ((), {"cluster": None})]  # as arguments

@@ -17,8 +17,8 @@ from posix import urandom
 from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._managers.owned import descriptor_server as server
 from dsm_native._tasks.nodes.launch import interpreter, require_interpreter
-from dsm_native.managed.owned import descriptor_server as server
 
 SHARER_DESCRIPTORS = 6  # both ends of a connection, their duplicates, the result, the next accept
 

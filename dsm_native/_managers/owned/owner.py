@@ -19,6 +19,10 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER
+from dsm_native._managers.owned import descriptors, holds, stalemate
+from dsm_native._managers.owned.bundles import Bundles, build_bundles
+from dsm_native._managers.owned.holders import Holders, Key, find_holders
+from dsm_native._managers.proxy import Proxy, new_number
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Duration, deadline_of
@@ -28,10 +32,6 @@ from dsm_native._store import attached
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native._store.sync.locks import Lock
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError, DSMError, StoreFullError
-from dsm_native.managed.owned import descriptors, holds, stalemate
-from dsm_native.managed.owned.bundles import Bundles, build_bundles
-from dsm_native.managed.owned.holders import Holders, Key, find_holders
-from dsm_native.managed.proxy import Proxy, new_number
 
 SLICE_S = 0.2
 ABANDONED_WAIT_S = 5.0  # how long all children may wait, once the manager's process is exiting

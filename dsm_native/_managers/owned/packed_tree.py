@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import Any
 
+from dsm_native._managers.owned.spare import free_spare, require_spare
+from dsm_native._managers.tree import Result, Snapshot, StaleSnapshotError, Tree
 from dsm_native._native.values import entries as codec
 from dsm_native.exceptions import StoreFullError
-from dsm_native.managed.owned.spare import free_spare, require_spare
-from dsm_native.managed.tree import Result, Snapshot, StaleSnapshotError, Tree
 
 # ruff: noqa: D102 - the base class has the docstrings
 

@@ -30,6 +30,9 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dsm_native._base.log import warn
+from dsm_native._managers.owned.owner import SLICE_S, Owner
+from dsm_native._managers.owned.spare import free_spare, require_spare
+from dsm_native._managers.proxy import new_number
 from dsm_native._native.values.entries import (
     MissingPartError,
     Snapshot,
@@ -49,9 +52,6 @@ from dsm_native.exceptions import (
     StoreFullError,
     VersionConflictError,
 )
-from dsm_native.managed.owned.owner import SLICE_S, Owner
-from dsm_native.managed.owned.spare import free_spare, require_spare
-from dsm_native.managed.proxy import new_number
 
 ROOT_BYTES = 2048  # of the rows in a root, which every call copies
 GROWTH = 6  # from one run to the next; more makes reads faster and writes slower

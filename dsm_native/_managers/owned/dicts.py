@@ -8,6 +8,11 @@ from itertools import chain, compress
 from multiprocessing import managers as standard
 from typing import Any, Self
 
+from dsm_native._managers import dicts, sets, values
+from dsm_native._managers.addresses import address_of
+from dsm_native._managers.owned.owner import Owner, Stored, checked
+from dsm_native._managers.owned.table import Table
+from dsm_native._managers.proxy import MISSING, new_number
 from dsm_native._native.values.entries import (
     Batch,
     MissingPartError,
@@ -21,11 +26,6 @@ from dsm_native._native.values.entries import (
 )
 from dsm_native._native.values.hold import Hold
 from dsm_native.exceptions import DSMError
-from dsm_native.managed import dicts, sets, values
-from dsm_native.managed.addresses import address_of
-from dsm_native.managed.owned.owner import Owner, Stored, checked
-from dsm_native.managed.owned.table import Table
-from dsm_native.managed.proxy import MISSING, new_number
 
 # ruff: noqa: D102 - the base classes have the docstrings
 

@@ -15,6 +15,7 @@ from typing import Any
 from dsm_native._base.deadline import time_left
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_count
+from dsm_native._managers.owned.owner import Owner, Stored, checked, find_owner
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.primitives.lock import PERMITS_MAX
@@ -23,7 +24,6 @@ from dsm_native._native.waiting import process_alive, process_self, wait_version
 from dsm_native._store.regions.steps import run_step
 from dsm_native._store.sync import locks
 from dsm_native.exceptions import DSMError, UsageError, VersionConflictError
-from dsm_native.managed.owned.owner import Owner, Stored, checked, find_owner
 
 POLL_S = 0.002  # of `acquire_async`
 

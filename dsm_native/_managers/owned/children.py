@@ -16,10 +16,10 @@ from collections import deque
 from posix import urandom
 from typing import Any
 
+from dsm_native._managers.owned.holders import Holders, Key, Process
 from dsm_native._native.cluster.fork_holds import PipeEnd
 from dsm_native._native.waiting import process_self
 from dsm_native.exceptions import DSMError
-from dsm_native.managed.owned.holders import Holders, Key, Process
 
 _PROCESS = struct.Struct("QQ")
 

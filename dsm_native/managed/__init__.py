@@ -1,1 +1,0 @@
-"""The equivalent of `multiprocessing.Manager()` on a cluster."""
