@@ -17,7 +17,7 @@ from pathlib import Path
 from killer import kill_in_turn, shared_counter
 
 import dsm_native as dsm
-from dsm_native.chaos.keys import KeySession
+from dsm_native._tools.chaos.keys import KeySession
 from dsm_native.testing import Recorder, check_linearizable, merge
 
 SIZES = (8, 8, 8, 100, 1500, 5000, 40_000)

@@ -22,8 +22,9 @@ from etcd_members import etcd
 from processes import ROOT, await_removal, environment
 
 import dsm_native as dsm
-from dsm_native import cli, prometheus, testing
+from dsm_native import prometheus, testing
 from dsm_native._store.health.metrics import exposition
+from dsm_native._tools import cli
 
 README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/*.md")]}

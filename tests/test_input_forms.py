@@ -27,11 +27,12 @@ import pytest
 from processes import await_removal, fresh_name, run
 
 import dsm_native as dsm
-from dsm_native import Manager, Pool, chaos, prometheus, testing
+from dsm_native import Manager, Pool, prometheus, testing
 from dsm_native._base import stale_segments
 from dsm_native._etcd.access import Access
 from dsm_native._etcd.application import parse as parse_address
 from dsm_native._native.parsing import parse_seconds, parse_size
+from dsm_native._tools import chaos
 from dsm_native.joblib_backend import ClusterBackend
 from dsm_native.testing.scenario import rewritten
 
@@ -521,7 +522,7 @@ def test_choices(c, word):
 
 @pytest.mark.sweep
 def test_a_name_with_a_suffix_of_another_cluster_is_a_cluster_of_its_own(name):
-    from dsm_native.cli import service
+    from dsm_native._tools.cli import service
 
     with dsm.open(f"{name}-n0", stripes=2) as second, dsm.open(name, stripes=2) as first:
         notifiers = []

@@ -15,7 +15,7 @@ import pytest
 from processes import environment, eventually
 
 import dsm_native as dsm
-from dsm_native.cli.service import stop
+from dsm_native._tools.cli.service import stop
 
 
 def _try_to_halt(process):

@@ -96,7 +96,7 @@ async def compare(cluster: str, socket: str, rounds: int) -> Findings:
 
 
 def measure(quick: bool) -> Findings:
-    from dsm_native.cli.service import stop
+    from dsm_native._tools.cli.service import stop
 
     try:
         import channels_redis  # noqa: F401

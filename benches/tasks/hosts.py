@@ -20,7 +20,7 @@ from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 from dsm_native import ClusterNotFoundError
-from dsm_native.cli.service import stop
+from dsm_native._tools.cli.service import stop
 from dsm_native.scale import HostsExecutor
 
 HOSTS = ("bench.left", "bench.right")

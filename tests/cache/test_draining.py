@@ -3,12 +3,12 @@
 import pytest
 from processes import run
 
-from dsm_native.cli.service import stop
+from dsm_native._tools.cli.service import stop
 
 PROGRAM = """
 import pathlib, sys, dsm_native as dsm
 from dsm_native._store.cache import draining
-from dsm_native.cli.service import stop
+from dsm_native._tools.cli.service import stop
 draining.ANSWER_S = 30  # for an overloaded machine
 class Writer:
     def put(self, path):

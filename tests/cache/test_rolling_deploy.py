@@ -15,7 +15,7 @@ import pytest
 from processes import environment, eventually
 
 import dsm_native as dsm
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 SITE = """
 import json, logging, os

@@ -23,7 +23,7 @@ from dsm_native._cluster.adapters import LINGER_S, cache_name, cluster_name
 from dsm_native._native.lifetime.header import DETACHED
 from dsm_native._store.cache import batches
 from dsm_native._store.cache.waiting import run_locked
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 django = pytest.importorskip("django.core.cache")
 

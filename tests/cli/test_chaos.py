@@ -21,9 +21,9 @@ from campaigns import choose_seed, length
 from processes import environment, eventually, run, segments_of
 
 import dsm_native as dsm
-from dsm_native import chaos
-from dsm_native.chaos import injectors, keys, levels, load, trial
-from dsm_native.cli import main
+from dsm_native._tools import chaos
+from dsm_native._tools.chaos import injectors, keys, levels, load, trial
+from dsm_native._tools.cli import main
 from dsm_native.testing import Recorder
 
 SECONDS = length(14.0, 210.0, "DSM_CHAOS_SECONDS")
@@ -170,7 +170,7 @@ def test_exit_status_reports_the_verdict(capsys, monkeypatch):
 def test_a_named_cluster_is_left_as_it_was(name):
     with dsm.Cluster(nodes=3, name=name, faults=True) as cluster:
         cluster["mine"] = "untouched"
-        told = run("from dsm_native.cli import main; import sys; sys.exit(main())", "chaos", name,
+        told = run("from dsm_native._tools.cli import main; import sys; sys.exit(main())", "chaos", name,
                    "--kill", "--seconds", "1")  # fmt: skip
         assert told.returncode == 0, told.stdout + told.stderr
         assert cluster["mine"] == "untouched"

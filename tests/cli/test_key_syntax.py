@@ -2,7 +2,7 @@
 
 from hypothesis import example, given, settings, strategies
 
-from dsm_native.cli.syntax import format_key, parse_key
+from dsm_native._tools.cli.syntax import format_key, parse_key
 
 TOKENS = [
     *"019_.eEjx+-,#()[]{}'\" :/abr", "0x", "True", "None", "...", "set", "UUID",

@@ -16,7 +16,7 @@ from dsm_native._base import stale_segments
 from dsm_native._native.checkpoints.frames import hash64
 from dsm_native._native.lifetime.header import DETACHED
 from dsm_native._store.checkpoints import directory, frames
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 # Stands in for a node of another release. It uses only the parts that all layouts share.
 OTHER_NODE = """

@@ -19,7 +19,7 @@ from processes import await_removal, environment, eventually, node_pids, run, se
 import dsm_native as dsm
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import sizes
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 
 def small(name, **settings):
@@ -193,7 +193,9 @@ def test_cluster_can_be_reopened_after_all_nodes_were_killed(name):
     assert (ran.stdout, ran.stderr) == ("1\n", "")
     eventually(lambda: [info.state for info in old.nodes] == ["alive"], "the node is back")
     assert (
-        run(f"import sys; from dsm_native.cli import main; main(['stop', {name!r}])").returncode
+        run(
+            f"import sys; from dsm_native._tools.cli import main; main(['stop', {name!r}])"
+        ).returncode
         == 0
     )
     old.close()

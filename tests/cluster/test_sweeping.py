@@ -15,7 +15,7 @@ import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of
 from dsm_native._cluster.settings import ClusterSettings
 from dsm_native._native.lifetime import header
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 CONTAINER = ["unshare", "--pid", "--fork", "--mount-proc"]
 CONTAINER += ["--map-current-user"] * bool(os.getuid())

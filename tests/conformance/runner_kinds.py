@@ -19,7 +19,7 @@ from runner_calls import run_nested
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native._store import attached
-from dsm_native.cli.service import stop as stop_cluster
+from dsm_native._tools.cli.service import stop as stop_cluster
 
 
 class Runner(NamedTuple):

@@ -14,7 +14,7 @@ from processes import eventually, fresh_name
 
 import dsm_native as dsm
 from dsm_native._etcd.keyspace import prefix_range, to_base64
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 ALL_KEYS = {"permType": "READWRITE", "key": to_base64(b"shop/"), "range_end": to_base64(b"shop0")}
 ID_KEY = {"permType": "READWRITE", "key": to_base64(b"dsm_native.id")}

@@ -188,7 +188,7 @@ def test_kill_after_each_memory_call_of_a_put_and_its_release(run, mib):
             if status != signal.SIGKILL:
                 break
         assert status == 0 and call > 5
-        from dsm_native.cli.service import stop
+        from dsm_native._tools.cli.service import stop
         stop("kills")
     """
     assert run(script) == ""

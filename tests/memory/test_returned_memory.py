@@ -7,7 +7,7 @@ from small_shm import MIB, run_in_small_shm
 
 PRELUDE = """if True:
         import multiprocessing, os, time, warnings, dsm_native as dsm
-        from dsm_native.cli.service import stop
+        from dsm_native._tools.cli.service import stop
         warnings.simplefilter("ignore", DeprecationWarning)
         def used():
             info = os.statvfs("/dev/shm")

@@ -26,7 +26,7 @@ def save(key, value):
 """
 PROGRAM = """
 import atexit, gzip, os, signal, subprocess, sys, zipfile, dsm_native as dsm
-from dsm_native.cli.service import stop
+from dsm_native._tools.cli.service import stop
 from node_limits import relax_limits
 from processes import await_exit
 name = sys.argv[1]

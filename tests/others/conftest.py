@@ -12,7 +12,7 @@ import pytest
 from exclusions import EXCLUDED
 
 import dsm_native as dsm
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 # Some excluded tests of these suites wait forever. The others are not interrupted, because that
 # could leave the shared cluster in the middle of a change.

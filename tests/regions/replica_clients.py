@@ -1,4 +1,4 @@
-"""A recorded client that reads and writes a replicated region (dsm_native.chaos.levels).
+"""A recorded client that reads and writes a replicated region (dsm_native._tools.chaos.levels).
 
     python replica_clients.py CLUSTER FOLDER LEVEL SEED
 
@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 
 import dsm_native as dsm
-from dsm_native.chaos.levels import LevelSession
+from dsm_native._tools.chaos.levels import LevelSession
 
 LOCK_TIMEOUT_S = 0.5  # a client that is cut off continues soon
 

@@ -14,7 +14,7 @@ import dsm_native as dsm
 from dsm_native._cluster.dashboard import page
 from dsm_native._native.replication.groups import set_link
 from dsm_native._store.health.metrics import exposition
-from dsm_native.cli.top import region_lines
+from dsm_native._tools.cli.top import region_lines
 
 LOG_SLOTS = 1024
 

@@ -26,8 +26,8 @@ from processes import environment
 from trace_invariants import INVARIANTS, check_trace
 
 import dsm_native as dsm
-from dsm_native.chaos import injectors
-from dsm_native.chaos.levels import (
+from dsm_native._tools.chaos import injectors
+from dsm_native._tools.chaos.levels import (
     CONSENSUS_PROTOCOLS,
     LEVELS,
     check_history,

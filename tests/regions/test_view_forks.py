@@ -9,7 +9,7 @@ import pytest
 from processes import environment, eventually
 
 import dsm_native as dsm
-from dsm_native.cli.service import stop
+from dsm_native._tools.cli.service import stop
 
 SIZE = 100_000
 # After each fork, the parent drops its views and exits. The last child checks its own.

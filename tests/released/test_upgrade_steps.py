@@ -18,7 +18,7 @@ from campaigns import LONG
 from processes import ROOT, environment
 
 import dsm_native as dsm
-from dsm_native.cli import service
+from dsm_native._tools.cli import service
 
 APPLICATION = """
 import sys, dsm_native as dsm

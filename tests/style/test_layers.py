@@ -61,7 +61,7 @@ PYTHON_ORDER = [
     "_checkout", "_stored", "exceptions", "_native", "_base", "testing", "_values", "_store",
     "_tasks", "stores", "_etcd", "prometheus", "_cluster", "node", "resident_main",
     "_guard_actions", "_managers", "mp", "scale", "joblib_backend", "django", "cachelib", "flask",
-    "dogpile", "limits", "channels", "socketio", "torch", "chaos", "cli", "__main__", "__init__",
+    "dogpile", "limits", "channels", "socketio", "torch", "_tools", "__main__", "__init__",
 ]  # fmt: skip
 
 

@@ -16,7 +16,7 @@ from processes import await_exit, await_removal, eventually, run
 
 import dsm_native as dsm
 from dsm_native._cluster.dashboard.page import _actors
-from dsm_native.cli.top import resident_lines
+from dsm_native._tools.cli.top import resident_lines
 
 TIMEOUT_S = 60
 

@@ -19,8 +19,8 @@ import dsm_native as dsm
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._tasks.residents import registry
 from dsm_native._tasks.residents.ledger import Ledger
-from dsm_native.cli.service import stop as stop_cluster
-from dsm_native.cli.top import resident_lines
+from dsm_native._tools.cli.service import stop as stop_cluster
+from dsm_native._tools.cli.top import resident_lines
 from dsm_native.scale import HostsExecutor
 
 TIMEOUT_S = 60

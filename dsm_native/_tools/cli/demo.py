@@ -21,7 +21,7 @@ from dsm_native._base import stale_segments
 from dsm_native._base.validation import NODES_MAX, check_count, processors
 from dsm_native._cluster.cluster import Cluster, current
 from dsm_native._native import steady_time as time
-from dsm_native.cli.output import emit
+from dsm_native._tools.cli.output import emit
 
 PICTURE = "demo.picture"
 HEIGHT_MAX, ROUNDS = 20_000, 400  # the picture's height; iterations until a point counts as inside

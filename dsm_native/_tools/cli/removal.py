@@ -16,8 +16,8 @@ from dsm_native._native.cluster.census import list_records
 from dsm_native._store.cache.contents import Contents
 from dsm_native._store.cache.notifications import Notifier
 from dsm_native._store.cache.writes import forget
-from dsm_native.cli.output import emit, emit_error
-from dsm_native.cli.syntax import parse_key
+from dsm_native._tools.cli.output import emit, emit_error
+from dsm_native._tools.cli.syntax import parse_key
 from dsm_native.exceptions import KeyNotFoundError
 
 

@@ -5,9 +5,9 @@ injects the faults. `trial` runs both, waits for the cluster to recover, and che
 are linearizable, money is conserved, array blocks are not torn and structures are intact.
 """
 
-from dsm_native.chaos.injectors import INJURIES
-from dsm_native.chaos.plan import Plan
-from dsm_native.chaos.report import Report
-from dsm_native.chaos.trial import run
+from dsm_native._tools.chaos.injectors import INJURIES
+from dsm_native._tools.chaos.plan import Plan
+from dsm_native._tools.chaos.report import Report
+from dsm_native._tools.chaos.trial import run
 
 __all__ = ["INJURIES", "Plan", "Report", "run"]

@@ -16,9 +16,15 @@ from dsm_native._base.printable import escape_controls
 from dsm_native._cluster.cluster import Cluster, visit
 from dsm_native._native.cluster.census import list_records
 from dsm_native._store.cache.contents import Contents, cache_names
-from dsm_native.cli.output import emit, emit_error
-from dsm_native.cli.removal import delete_entries
-from dsm_native.cli.syntax import find_json_error, format_key, parse_input, parse_key, parse_value
+from dsm_native._tools.cli.output import emit, emit_error
+from dsm_native._tools.cli.removal import delete_entries
+from dsm_native._tools.cli.syntax import (
+    find_json_error,
+    format_key,
+    parse_input,
+    parse_key,
+    parse_value,
+)
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 
 _MISSING: Any = object()

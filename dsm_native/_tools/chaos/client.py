@@ -1,4 +1,4 @@
-"""A chaos client: `python -m dsm_native.chaos.client CLUSTER FOLDER KEYS SIZES SEED`.
+"""A chaos client: `python -m dsm_native._tools.chaos.client CLUSTER FOLDER KEYS SIZES SEED`.
 
 The client prints "ready" and runs until its standard input closes, the cluster shuts down, or it is
 killed.
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dsm_native._cluster.cluster import attach
 from dsm_native._native import steady_time as time
-from dsm_native.chaos.load import Client
+from dsm_native._tools.chaos.load import Client
 from dsm_native.exceptions import ClusterNotFoundError
 
 BREATH_S = 0.001  # after every second call; the run tests faults, not throughput

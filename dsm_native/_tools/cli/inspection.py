@@ -16,8 +16,8 @@ from dsm_native._native.parsing import parse_path
 from dsm_native._store.attached import MP_STORE_FILE
 from dsm_native._store.health.failures import Failure
 from dsm_native._store.health.stats import lifetime_text, saving_text, state_text
-from dsm_native.cli.output import emit
-from dsm_native.cli.top import inventory_lines
+from dsm_native._tools.cli.output import emit
+from dsm_native._tools.cli.top import inventory_lines
 from dsm_native.exceptions import DSMError, LayoutError
 
 FAILURES_SHOWN = 8

@@ -20,9 +20,9 @@ from dsm_native._base.printable import escape_controls
 from dsm_native._cluster.cluster import Cluster, visit
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
-from dsm_native.cli import checkpoints, completion, inspection, objects, removal
-from dsm_native.cli.output import emit, emit_error
-from dsm_native.cli.syntax import parse_duration
+from dsm_native._tools.cli import checkpoints, completion, inspection, objects, removal
+from dsm_native._tools.cli.output import emit, emit_error
+from dsm_native._tools.cli.syntax import parse_duration
 from dsm_native.exceptions import DSMError, UsageError
 
 INTERRUPTED = 130  # 128 + SIGINT, as in shells
@@ -30,7 +30,7 @@ PIPE_CLOSED = 141  # 128 + SIGPIPE
 
 
 def _stop(arguments: argparse.Namespace) -> int:
-    from dsm_native.cli import service
+    from dsm_native._tools.cli import service
 
     left = service.stop(arguments.name, not arguments.no_checkpoint)
     lines = [f"{arguments.name}: node process {pid} did not exit within 5 s" for pid in left]
@@ -41,7 +41,7 @@ def _stop(arguments: argparse.Namespace) -> int:
 
 
 def _start(arguments: argparse.Namespace) -> int:
-    from dsm_native.cli import service
+    from dsm_native._tools.cli import service
 
     path, interval = arguments.checkpoint_path, arguments.checkpoint_interval
     if (arguments.foreground or path is not None) and len(arguments.names) > 1:
@@ -103,7 +103,7 @@ def _trace(arguments: argparse.Namespace) -> int:
 
 
 def _top(arguments: argparse.Namespace) -> int:
-    from dsm_native.cli import top
+    from dsm_native._tools.cli import top
 
     with visit(arguments.name, writes=False) as cluster:
         try:
@@ -138,14 +138,14 @@ def _metrics(arguments: argparse.Namespace) -> int:
 
 
 def _demo(arguments: argparse.Namespace) -> int:
-    from dsm_native.cli import demo
+    from dsm_native._tools.cli import demo
 
     return demo.run(arguments)
 
 
 def _bench(arguments: argparse.Namespace) -> int:
     """Print a few quick measurements. `make bench` compares with other libraries."""
-    from dsm_native.cli import costs
+    from dsm_native._tools.cli import costs
 
     with Cluster(nodes=arguments.nodes) as cluster:
         for call, ns in costs.figures(cluster):
@@ -154,7 +154,7 @@ def _bench(arguments: argparse.Namespace) -> int:
 
 
 def _chaos(arguments: argparse.Namespace) -> int:
-    from dsm_native import chaos
+    from dsm_native._tools import chaos
 
     requested = [kind for kind in chaos.INJURIES if getattr(arguments, kind)]
     settings = {

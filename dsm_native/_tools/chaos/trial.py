@@ -17,10 +17,10 @@ from pathlib import Path
 
 from dsm_native._cluster.cluster import Cluster, attach
 from dsm_native._native import steady_time as time
-from dsm_native.chaos import keys, levels, load
-from dsm_native.chaos.injectors import INJURIES, Victim
-from dsm_native.chaos.plan import QUIET_S, Plan, check_promise
-from dsm_native.chaos.report import Report
+from dsm_native._tools.chaos import keys, levels, load
+from dsm_native._tools.chaos.injectors import INJURIES, Victim
+from dsm_native._tools.chaos.plan import QUIET_S, Plan, check_promise
+from dsm_native._tools.chaos.report import Report
 from dsm_native.exceptions import DSMError, NodeLostError
 from dsm_native.testing import UndecidedError, check_linearizable, merge
 from dsm_native.testing.history import Operation
@@ -48,7 +48,7 @@ class Load:
     def _start(self) -> subprocess.Popen[str]:
         seed, self._next_seed = self._next_seed, self._next_seed + 1
         return subprocess.Popen(
-            [sys.executable, "-m", "dsm_native.chaos.client", *self._arguments, str(seed)],
+            [sys.executable, "-m", "dsm_native._tools.chaos.client", *self._arguments, str(seed)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -7,7 +7,7 @@ from typing import Any
 
 from dsm_native._base.printable import format_size
 from dsm_native._cluster.cluster import visit
-from dsm_native.cli.output import emit
+from dsm_native._tools.cli.output import emit
 
 
 def checkpoint(arguments: argparse.Namespace) -> int:

@@ -23,8 +23,8 @@ import numpy as np
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._cluster.cluster import Cluster, attach
 from dsm_native._native import steady_time as time
-from dsm_native.chaos.keys import SIZES, SIZES_LARGE, KeySession, TornError
-from dsm_native.chaos.levels import LEVELS, LevelSession, open_level, own_region
+from dsm_native._tools.chaos.keys import SIZES, SIZES_LARGE, KeySession, TornError
+from dsm_native._tools.chaos.levels import LEVELS, LevelSession, open_level, own_region
 from dsm_native.exceptions import ClosedError, DSMError, TransactionAbortedError
 from dsm_native.testing.recorder import Recorder
 

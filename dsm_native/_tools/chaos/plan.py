@@ -8,7 +8,7 @@ from functools import partial
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_count, check_seconds, cluster_name_of
 from dsm_native._cluster.cluster import Cluster
-from dsm_native.chaos.injectors import INJURIES
+from dsm_native._tools.chaos.injectors import INJURIES
 from dsm_native.exceptions import UsageError
 
 QUIET_S = 1.0  # of fault-free load before the first fault, as a baseline
@@ -27,7 +27,7 @@ class Plan:
         nodes: The number of nodes of a new cluster.
         replication_factor: The number of replicas in a new cluster. Defaults to 2, or 1 with one
             node.
-        kinds: The kinds of faults, from `dsm_native.chaos.INJURIES`.
+        kinds: The kinds of faults, from `dsm_native._tools.chaos.INJURIES`.
         clients: The number of processes that read and write. The "kill" fault also targets them.
         keys: The number of keys. Fewer keys cause more contention.
         rounds: Stop after this many faults, even if time remains.

@@ -20,7 +20,7 @@ from dsm_native._store.health.stats import (
     state_text,
     ttl_text,
 )
-from dsm_native.cli.output import emit
+from dsm_native._tools.cli.output import emit
 from dsm_native.exceptions import UsageError
 
 INTERVAL_S_MAX = 86_400.0
