@@ -21,7 +21,7 @@ from dsm_native._store.checkpoints.schedule import save_as_visitor
 
 
 def _save_within(name: str, seconds: str) -> None:
-    """Save for a client that has paused its threads, which may hold a lock (_cluster/sigterm.py)."""
+    """Save for a client that has paused its threads, which may hold a lock (sigterm.py)."""
     signal.alarm(int(seconds))
     save_as_visitor(name)
 

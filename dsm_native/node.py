@@ -3,11 +3,11 @@
 The process attaches, starts its service thread, marks its slot as ready and runs tasks. It exits
 when the control segment says that the cluster has stopped, or when the owner has died and no client
 is attached. A node of a detached cluster continues without its owner. This file has the start, and
-_worker/ has the rest.
+_cluster/worker/ has the rest.
 
 DESCRIPTOR is a socket to the owner. In a cluster without an owner (csrc/node/spawner.h) it is -1,
 except for the first node, where it holds the file lock that prevents a second start. With the
-prefix "deputy:", it is a socket to the node whose deputy this process is (_tasks/scheduling/deputies.py).
+prefix "deputy:", it is a socket to the node whose deputy this process is (scheduling/deputies.py).
 """
 
 from __future__ import annotations

@@ -68,7 +68,8 @@ with mock.patch.dict(sys.modules, billing=mock.Mock()):
 assert "dsm_native._tasks.scheduling.executor" not in sys.modules
 use_pools()
 use_cluster()
-assert sys.modules["dsm_native._tasks.scheduling.executor"] is first and "billing" not in sys.modules
+assert sys.modules["dsm_native._tasks.scheduling.executor"] is first
+assert "billing" not in sys.modules
 """)
 
 

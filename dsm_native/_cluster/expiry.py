@@ -121,7 +121,7 @@ def _end(handle: Handle) -> None:
 
 
 def end_if_expired(name: str, event: str) -> None:
-    """Apply an event of _native/lifetime/rules.py. A cluster that cannot be checked or saved stays."""
+    """Apply an event of lifetime/rules.py. A cluster that cannot be checked or saved stays."""
     if name.endswith(MP_PRIVATE):  # its guard waits for a child that is starting
         return
     wait_s = 0 if event == rules.SWEEP else TURN_S

@@ -170,8 +170,8 @@ def test_exit_status_reports_the_verdict(capsys, monkeypatch):
 def test_a_named_cluster_is_left_as_it_was(name):
     with dsm.Cluster(nodes=3, name=name, faults=True) as cluster:
         cluster["mine"] = "untouched"
-        told = run("from dsm_native._tools.cli import main; import sys; sys.exit(main())", "chaos", name,
-                   "--kill", "--seconds", "1")  # fmt: skip
+        program = "from dsm_native._tools.cli import main; import sys; sys.exit(main())"
+        told = run(program, "chaos", name, "--kill", "--seconds", "1")
         assert told.returncode == 0, told.stdout + told.stderr
         assert cluster["mine"] == "untouched"
         assert (cluster.regions, cluster.arrays, len(cluster.default)) == (["default"], [], 1)

@@ -16,7 +16,8 @@ SLOW_IMPORTS = {
     "dsm_native._native.tasks.mailbox", "dsm_native._native.replication.replica_reader",
     "dsm_native._tasks.nodes.guard", "dsm_native._tasks.nodes.preparation",
     "dsm_native._store.arrays.array", "dsm_native._store.cache.cache",
-    "dsm_native._store.regions.replicated", "dsm_native._store.sync.queues", "dsm_native._tasks.scheduling",
+    "dsm_native._store.regions.replicated", "dsm_native._store.sync.queues",
+    "dsm_native._tasks.scheduling",
 }  # fmt: skip
 
 SCRIPT = """

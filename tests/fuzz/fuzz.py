@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 
 INSTRUMENTED = (
-    "_native.values.keys", "_native.values.dtypes", "cluster.restore", "checkpoints.",
-    "_frozen.file_", "_frozen.unpickling",
+    "_native.values.keys", "_native.values.dtypes", "_cluster.restore", "_store.checkpoints.",
+    "_values.frozen.file_", "_values.frozen.unpickling",
 )  # fmt: skip
 
 

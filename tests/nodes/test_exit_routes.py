@@ -63,7 +63,7 @@ def start():
         EFFECTS = Effects()
 
 def use_node(**settings):
-    sys.executor = dsm.attached.clusters()[0].executor(initializer=start, **settings)
+    sys.executor = dsm._store.attached.clusters()[0].executor(initializer=start, **settings)
     sys.executor.at(node=0).submit(int).result()
 
 def use_deputy():

@@ -98,10 +98,10 @@ import os, joblib, dsm_native as dsm, dsm_native.joblib_backend
 def find_pids(jobs):
     return set(joblib.Parallel(jobs)(joblib.delayed(os.getpid)() for _ in range(50)))
 with joblib.parallel_config("dsm_native"):
-    print(find_pids(None) == {os.getpid()}, dsm.attached.clusters())
+    print(find_pids(None) == {os.getpid()}, dsm._store.attached.clusters())
     first = find_pids(2)
 with joblib.parallel_config("dsm_native"):
-    print(os.getpid() in first, len(first | find_pids(2)) <= 2, dsm.attached.default_candidates())
+    print(os.getpid() in first, len(first | find_pids(2)) <= 2, dsm._store.attached.default_candidates())
 """
 
 

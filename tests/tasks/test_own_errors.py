@@ -21,8 +21,8 @@ import dsm_native as dsm
 resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
 cluster, held = dsm.attach(sys.argv[1]), []
 # Modules are imported on first use, which takes a descriptor too.
-import dsm_native._store.arrays.opening, dsm_native._store.health.checking, dsm_native._store.health.losses
-import dsm_native._store.health.detection
+import dsm_native._store.arrays.opening, dsm_native._store.health.checking
+import dsm_native._store.health.detection, dsm_native._store.health.losses
 
 def spend(spare):
     try:
@@ -113,7 +113,7 @@ def test_a_bounded_address_space_is_named():
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-@pytest.mark.parametrize("joined", [dsm.attach, dsm.attached.find])
+@pytest.mark.parametrize("joined", [dsm.attach, dsm._store.attached.find])
 def test_error_fails_only_the_current_tasks_of_a_process(name, joined):
     def fail(_wanted):
         raise OSError("no memory")

@@ -299,9 +299,9 @@ with dsm.Cluster(nodes=1) as cluster:
     print(cluster.submit(look).result())
     Order.name = lambda self: self.total()
     print(cluster.submit(lambda: dsm.current()["order"].name()).result())
-    sent = dsm.shipping.script.renewed
+    sent = dsm._tasks.shipping.script.renewed
     total = "no global of theirs"
-    print(cluster.submit(look).result(), dsm.shipping.script.renewed - sent)
+    print(cluster.submit(look).result(), dsm._tasks.shipping.script.renewed - sent)
 """
 
 

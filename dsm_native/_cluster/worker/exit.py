@@ -5,8 +5,8 @@ only then leaves. A process that stops the cluster first asks for that (_base/en
 stop, the exiting thread can still read the data, but its writes raise ClosedError.
 
 The main thread takes the steps. Another thread or process kills a worker that exceeds the time
-limit (_native/lifetime/limits.py). A signal ends a worker without any step, but SIGTERM first flushes its
-write-back caches (_cluster/sigterm.py, residents/actor_process.py).
+limit (_native/lifetime/limits.py). A signal ends a worker without any step, but SIGTERM first
+flushes its write-back caches (_cluster/sigterm.py, residents/actor_process.py).
 """
 
 from __future__ import annotations

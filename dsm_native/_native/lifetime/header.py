@@ -81,7 +81,7 @@ def record_use(descriptor: int, now: float) -> None:
 
 
 def mark_held(descriptor: int) -> None:
-    """Have the cluster's data checked before it ends (_cluster/expiry.py), for the rest of its life.
+    """Have the cluster's data checked before it ends (_cluster/expiry.py), from now on.
 
     Call this before any write that only the cluster has: to a write-back cache, or of a detached
     task.

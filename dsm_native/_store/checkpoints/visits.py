@@ -1,8 +1,9 @@
 """Records in the control header that a checkpoint has every write, so that any release can tell.
 
-A cluster is saved while `saved_visits` equals the number of attachments (_native/lifetime/header.py). A
-process that will write no more holds a file lock until it leaves. A save records that number if
-all attached processes held the lock when it started. A kill can only leave the cluster unsaved.
+A cluster is saved while `saved_visits` equals the number of attachments
+(_native/lifetime/header.py). A process that will write no more holds a file lock until it leaves. A
+save records that number if all attached processes held the lock when it started. A kill can only
+leave the cluster unsaved.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ That distinguishes a worker that the stop of its unit has ended from one whose d
 stop. No process may survive to read the exit status, so the worker's signal handler records it.
 The log is an atomic array with a count, followed by a ring of the latest processes.
 
-The kernel kills a deputy (_tasks/scheduling/deputies.py) if its node gets the signal first. A deputy therefore
-enters itself in advance, and its node removes the entry if it sees another cause of the exit.
+The kernel kills a deputy (_tasks/scheduling/deputies.py) if its node gets the signal first. A
+deputy therefore enters itself in advance, and its node removes the entry if it sees another cause
+of the exit.
 """
 
 from __future__ import annotations
