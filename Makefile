@@ -55,13 +55,13 @@ $(VENV)/test: $(VENV)/installed
 demo: build
 	$(BIN)/python examples/one_copy.py
 
-CORE_TESTS := tests/style tests/released tests/test_examples.py tests/arrays/test_arrays.py tests/cache/test_cache.py \
-	tests/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
-	tests/regions/test_codecs.py tests/regions/test_key_lock.py tests/regions/test_region.py \
-	tests/regions/test_transactions.py tests/mutations/test_mutations.py \
-	tests/frozen/test_frozen_containers.py tests/mp/test_pool_streams.py tests/mp/test_queues.py \
-	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
-	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
+CORE_TESTS := tests/style tests/released tests/test_examples.py tests/store/arrays/test_arrays.py tests/store/cache/test_cache.py \
+	tests/store/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
+	tests/store/regions/test_codecs.py tests/store/regions/test_key_lock.py tests/store/regions/test_region.py \
+	tests/store/regions/test_transactions.py tests/mutations/test_mutations.py \
+	tests/values/frozen/test_frozen_containers.py tests/mp/test_pool_streams.py tests/mp/test_queues.py \
+	tests/store/sync/test_barriers.py tests/store/sync/test_queue.py tests/tasks/scheduling/test_executor.py \
+	tests/tasks/scheduling/test_tasks.py tests/testing/test_linearizability.py tests/store/regions/test_levels.py
 ## test: Run the most important tests of every part, within a few minutes
 test: build $(VENV)/test
 	$(if $(filter-out 1/%,$(DSM_SHARD)),,$(KILL) put)
@@ -126,12 +126,12 @@ test-guest: build
 # Run the core tests on glibc 2.28 with the calls of Linux 4.18 (needs micromamba).
 test-glibc:
 	$(PYTHON) tests/old_system/run.py -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep" \
-	  --deselect tests/regions/test_region.py::test_a_large_put_costs_the_same_wherever_its_source_begins \
-	  --deselect tests/regions/test_key_lock.py::test_dead_holder_loses_the_lock \
-	  --deselect tests/cache/test_cache.py::test_death_of_a_loader_is_detected_in_a_cluster_without_nodes \
+	  --deselect tests/store/regions/test_region.py::test_a_large_put_costs_the_same_wherever_its_source_begins \
+	  --deselect tests/store/regions/test_key_lock.py::test_dead_holder_loses_the_lock \
+	  --deselect tests/store/cache/test_cache.py::test_death_of_a_loader_is_detected_in_a_cluster_without_nodes \
 	  $(filter-out tests/style tests/mutations/%,$(CORE_TESTS)) tests/cluster/test_refused_calls.py \
-	  tests/nodes/test_restart_rule.py::test_subprocess_finishes_its_input_after_an_orderly_exit \
-	  tests/nodes/test_restart_rule.py::test_deputy_that_has_just_replied_completes_its_files
+	  tests/tasks/nodes/test_restart_rule.py::test_subprocess_finishes_its_input_after_an_orderly_exit \
+	  tests/tasks/nodes/test_restart_rule.py::test_deputy_that_has_just_replied_completes_its_files
 
 SUPPORTED := 3.11 3.12 3.13 3.14 3.14t 3.15
 # Build and test a wheel for every supported Python.
@@ -253,7 +253,7 @@ arm: build
 
 # Check the data that the bindings pass to the core, under Valgrind.
 memcheck: build $(VENV)/test
-	$(BIN)/python tests/regions/memcheck.py
+	$(BIN)/python tests/store/regions/memcheck.py
 
 ## kill: Kill large changes and cache calls at every instruction, and corrupt thousands of segments
 kill: build
@@ -269,7 +269,7 @@ kill-%: build
 LEVELS ?= sequential or causal or eventual
 # Check a million operations at each weaker consistency level, under faults.
 levels: build $(VENV)/test
-	DSM_LONG=1 DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/regions/test_levels.py \
+	DSM_LONG=1 DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/store/regions/test_levels.py \
 	  -k '$(LEVELS)'
 
 # Simulate clusters of every protocol for minutes, over many seeds.

@@ -57,12 +57,12 @@ def list_c_crash_parts() -> Parts:
 def list_python_crash_parts() -> Parts:
     kills = f"DSM_KILL_SEED=$$ DSM_KILL_SECONDS=60 {PYTEST}"
     parts = {
-        "kills/regions": Part(f"{kills} tests/regions/test_kills.py"),
-        "kills/executor": Part(f"{kills} tests/tasks/test_executor_kills.py"),
-        "control-segment": Part("PYTHONPATH=tests python tests/nodes/control_damage.py"),
+        "kills/regions": Part(f"{kills} tests/store/regions/test_kills.py"),
+        "kills/executor": Part(f"{kills} tests/tasks/scheduling/test_executor_kills.py"),
+        "control-segment": Part("PYTHONPATH=tests python tests/tasks/nodes/control_damage.py"),
     }
     chaos = f"DSM_CHAOS_SEED=$$ DSM_CHAOS_SECONDS=2800 DSM_CHAOS_ROUNDS=170 {PYTEST}"
-    chaos += " tests/cli/test_chaos.py -k every_promise"
+    chaos += " tests/tools/test_chaos.py -k every_promise"
     return parts | split_tests("chaos", Part(chaos), 7)
 
 

@@ -1,4 +1,4 @@
-"""The functions of tests/tasks/test_batches.py, in a module that a new node imports quickly."""
+"""The functions of test_batches.py, in a module that a new node imports quickly."""
 
 import os
 import signal

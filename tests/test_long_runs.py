@@ -58,7 +58,7 @@ def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
         ("csrc/base/word.h", ["a", "b"]),
         ("tests/c/test_crash.c", ["a", "b"]),
         ("dsm_native/_native/regions/region.pyx", ["b"]),
-        ("tests/regions/test_region.py", ["b"]),
+        ("tests/store/regions/test_region.py", ["b"]),
         ("setup.py", ["b"]),
         ("examples/bank.py", ["c"]),
         ("docs/index.md", []),

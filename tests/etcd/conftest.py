@@ -16,7 +16,7 @@ import dsm_native as dsm
 from dsm_native._etcd import gateway
 
 # Those modules test the behavior of regions. The same tests run here over etcd.
-sys.path.append(str(Path(__file__).parent.parent / "regions"))
+sys.path.append(str(Path(__file__).parent.parent / "store/regions"))
 pytest.register_assert_rewrite("test_region", "test_key_wait", "test_transactions", "test_codecs")
 
 

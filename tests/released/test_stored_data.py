@@ -87,7 +87,7 @@ def test_memoized_results_serve_unless_they_may_be_stale(path, tmp_path):
 def test_frozen_files_of_this_version_and_each_release(tmp_path):
     frozen_files.save(tmp_path / "new")
     frozen_files.check(tmp_path / "new")
-    for directory in HERE.parent / "frozen/file_format_1", *HERE.glob("*/frozen"):
+    for directory in HERE.parent / "values/frozen/file_format_1", *HERE.glob("*/frozen"):
         frozen_files.check(shutil.copytree(directory, tmp_path / directory.parent.name))
 
 

@@ -101,7 +101,8 @@ with joblib.parallel_config("dsm_native"):
     print(find_pids(None) == {os.getpid()}, dsm._store.attached.clusters())
     first = find_pids(2)
 with joblib.parallel_config("dsm_native"):
-    print(os.getpid() in first, len(first | find_pids(2)) <= 2, dsm._store.attached.default_candidates())
+    print(os.getpid() in first, len(first | find_pids(2)) <= 2, end=" ")
+    print(dsm._store.attached.default_candidates())
 """
 
 

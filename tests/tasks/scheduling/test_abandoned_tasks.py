@@ -32,7 +32,7 @@ import dsm_native as dsm, os, signal, sys, threading, time
 signal.signal(signal.SIGINT, signal.default_int_handler)
 where = sys.argv[1]
 import dsm_native._tasks.scheduling.cancellation
-dsm._tasks.scheduling.cancellation.GRACE_S = 10  # a task on a busy machine may need long to write its file
+dsm._tasks.scheduling.cancellation.GRACE_S = 10  # a busy machine may write the file late
 
 def work(number):
     try:

@@ -11,7 +11,7 @@ import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-SOURCES = pathlib.Path(__file__).resolve().parents[2] / "csrc" / "base"
+SOURCES = pathlib.Path(__file__).resolve().parents[3] / "csrc" / "base"
 COMPILER = shutil.which("gcc") or "cc"
 WIDTHS_BITS = [64, 128, 256] if platform.machine() == "x86_64" else [64]
 SEEDS = st.one_of(st.just(0), st.integers(0, 2**64 - 1))

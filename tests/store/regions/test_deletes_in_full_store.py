@@ -136,7 +136,7 @@ def test_deletes_that_need_memory_work_on_the_last_page_of_the_segments(small, k
 def test_deletes_that_need_memory_work_on_the_last_page_of_shared_memory(kind):
     source = f"""if True:
         import sys, dsm_native as dsm
-        sys.path[:0] = {[str(Path(__file__).parent), str(Path(__file__).parents[1])]!r}
+        sys.path[:0] = {[str(Path(__file__).parent), str(Path(__file__).parents[2])]!r}
         from test_deletes_in_full_store import delete_on_last_page
         with dsm.Cluster(3, detection="relaxed") as cluster:
             delete_on_last_page(cluster, {kind!r})
