@@ -1,7 +1,7 @@
 """Transactions: atomic reads and writes of many keys in many regions.
 
 They are optimistic. Reads take no locks, and writes are buffered. The commit validates the versions
-that were read, and then applies all writes or none. See docs/reference/regions.md.
+that were read, and then applies all writes or none. See docs/regions.md.
 """
 
 from __future__ import annotations

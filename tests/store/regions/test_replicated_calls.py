@@ -1,4 +1,4 @@
-"""Checks each row of the table of calls by level in docs/reference/replication.md.
+"""Checks each row of the table of calls by level in docs/replication.md.
 
 The tests cut links instead of slowing them, so a replica stays behind until they are healed.
 """
