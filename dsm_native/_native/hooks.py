@@ -18,6 +18,7 @@ Hook: TypeAlias = Literal[
     "sessions",  # the module that registers the handovers of locks and queues
     "manager",  # dsm_native.mp.Manager
     "message_class",  # the type of the messages that a user's protocol receives
+    "ensure_guard",  # starts the process that ends an abandoned cluster
     "start_standby",  # starts the process that saves a write-back cache after a kill
     "saved caches",  # the module that describes caches for a checkpoint
     "saved tasks",  # the module that carries detached tasks through a restart

@@ -16,7 +16,7 @@ from processes import run
 import dsm_native as dsm
 from dsm_native import _stored
 from dsm_native._native.values import stored_names
-from dsm_native.health.links import Link
+from dsm_native._store.health.links import Link
 
 HERE = Path(__file__).parent
 # `pickled.txt` lists the paths that `paths.py` cannot find, or that no release has recorded yet.

@@ -37,7 +37,6 @@ from dsm_native._store.cache.waiting import run_locked
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.regions.region import Key, Value
 from dsm_native._store.sync.locks import Lock
-from dsm_native._tasks.nodes.lifetimes import ensure_guard
 from dsm_native.exceptions import (
     DSMError,
     KeyNotFoundError,
@@ -83,7 +82,8 @@ class WriteBackCache(Cache[Key, Value]):
             return
         header.mark_held(handle.descriptor)
         if header.has_owner(handle.descriptor):
-            ensure_guard(handle, starts=True)  # it ends the cluster if the owner is killed
+            # The guard ends the cluster if the owner is killed.
+            hooks.resolve("ensure_guard")(handle, starts=True)
         if handle.owner and not handle.detached:
             self._ensure_standby()
 
