@@ -1,6 +1,6 @@
 """Score blocks of data with one shared model, a job queue and a counter.
 
-The program runs on one machine. Three changed lines move it to several (docs/scale-out.md), where
+The program runs on one machine. Three changed lines move it to several (docs/machines.md), where
 it survives the loss of a host and of an etcd member.
 """
 

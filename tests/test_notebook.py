@@ -90,10 +90,14 @@ def test_a_class_that_is_defined_again_is_the_new_one_everywhere(name, kernel):
 
 def test_the_cells_of_the_documents(name, kernel):
     _, client = kernel
-    page = (ROOT / "docs" / "notebooks.md").read_text().replace('"shop"', repr(name))
+    page = (ROOT / "docs" / "tasks.md").read_text().replace('"shop"', repr(name))
     cells = re.findall(r"```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", page, re.DOTALL)
-    for source, printed in [cells[0], *cells]:  # the first one twice, as its text says
+    assert cell(client, cells[0][0]) == ""
+    replaced = cell(client, "cluster.map(abs, [1]); print(cluster.name)")
+    assert replaced.startswith("anon."), replaced
+    for source, printed in cells:  # the first one again, as the page allows
         assert cell(client, source) == printed.strip()
+    await_removal(replaced)
     assert cell(client, "cluster.close(); cluster.close()") == ""
     await_removal(name)
 

@@ -318,7 +318,7 @@ def test_application_supports_the_calls_of_a_cluster(application, tmp_path):
 
 
 def test_the_recipe_for_srun_adds_up_the_shares_of_all_ranks(members, name, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs" / "scale-out.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "machines.md").read_text()
     (recipe,) = (block for block in page.split("```") if "SLURM_PROCID" in block)
     job = "import os, dsm_native as dsm\nwork, items = abs, range(1000)" + recipe.removeprefix("py")
     monkeypatch.setenv("SLURM_JOB_ID", name)

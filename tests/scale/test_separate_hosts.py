@@ -40,7 +40,7 @@ def client():
 def move_example():
     """Return the example with the changes that the guide shows."""
     source = (ROOT / "examples/batch_scoring.py").read_text()
-    patch = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/scale-out.md").read_text(), re.S)[-1]
+    patch = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/machines.md").read_text(), re.S)[-1]
     old, new = (re.findall(rf"^\{sign}(.*\n)", patch, re.M) for sign in "-+")
     assert len(old) <= len(new) <= 3
     assert "".join(old) in source
