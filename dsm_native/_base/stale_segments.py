@@ -23,7 +23,7 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable, Iterator
 
 from dsm_native._base.threads import sleep
-from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
+from dsm_native._base.unit import F_OFD_SETLK, GUARD, UNITS, file_lock, is_locked
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import find_user
 from dsm_native._native.cluster.members import (
@@ -37,6 +37,8 @@ from dsm_native._native.lifetime import header, rules
 
 FOLDER = "/dev/shm"
 POLL_S = 0.002
+MP_PRIVATE = ".mp.private"  # the name suffix of the cluster that `mp.Manager` creates
+MP_STORE_FILE = ".memfd" + MP_PRIVATE  # if its data is outside /dev/shm (csrc/mem/store_file.h)
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 # Few programs use these two patterns, so they are not compiled during the import.
 NODE = r"(?P<control>dsm-\d+-.+)-n\d+(-next)?"  # or its handover file, see releases.py
@@ -136,12 +138,20 @@ def clean_expired() -> list[str]:
 
 def clear_expired(name: str) -> bool:
     """Remove an expired cluster. One that this process cannot map is left to another process."""
+    if name.endswith(MP_PRIVATE) and _has_guard(name):  # it waits for a child that is starting
+        return False
     try:
         return clear(name, expired=True) or (_may_sweep_saved(name) and clear(name))
     except OSError as error:
         if error.errno != errno.ENOMEM:  # it exceeds this process's limit on address space
             raise
         return False
+
+
+def _has_guard(name: str) -> bool:
+    with contextlib.suppress(FileNotFoundError), open(f"{FOLDER}/{control_of(name)}", "rb") as file:
+        return is_locked(file.fileno(), GUARD, UNITS)
+    return False
 
 
 def _may_sweep_saved(name: str) -> bool:

@@ -22,7 +22,6 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import LAYOUT_VERSION, sizes
 from dsm_native._native.lifetime import header, rules
-from dsm_native._store.attached import MP_PRIVATE
 from dsm_native._store.checkpoints import schedule
 from dsm_native._store.checkpoints.scope import DETACHED_TASKS
 from dsm_native._store.checkpoints.visits import attach_reader
@@ -122,7 +121,7 @@ def _end(handle: Handle) -> None:
 
 def end_if_expired(name: str, event: str) -> None:
     """Apply an event of lifetime/rules.py. A cluster that cannot be checked or saved stays."""
-    if name.endswith(MP_PRIVATE):  # its guard waits for a child that is starting
+    if name.endswith(stale_segments.MP_PRIVATE):  # its guard waits for a child that is starting
         return
     wait_s = 0 if event == rules.SWEEP else TURN_S
     with contextlib.suppress(DSMError, OSError), _visiting_expired(name, wait_s) as handle:

@@ -14,6 +14,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, cast
 
+from dsm_native._base.stale_segments import MP_PRIVATE, MP_STORE_FILE
 from dsm_native._base.validation import check_name
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.opening import open as open_cluster
@@ -25,7 +26,7 @@ from dsm_native._managers.sets import SetProxy
 from dsm_native._managers.values import ArrayProxy, NamespaceProxy, ValueProxy
 from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration
-from dsm_native._store.attached import MP_PRIVATE, MP_STORE_FILE, reattach
+from dsm_native._store.attached import reattach
 from dsm_native._store.sync import barriers, locks, queues
 from dsm_native._tasks.nodes.launch import lacks_interpreter
 from dsm_native.exceptions import SystemCallError

@@ -51,8 +51,6 @@ _applications: WeakSet[Any] = WeakSet()
 before_child_closes: list[Callable[[], None]] = []  # finish work at the exit of a child process
 closing_last: set[int] = set()  # the pid of an exiting worker, which closes its clusters itself
 PRIVATE = ".private"  # the name suffix of clusters that managers and pools create
-MP_PRIVATE = ".mp" + PRIVATE  # the name suffix of the cluster that `mp.Manager` creates
-MP_STORE_FILE = ".memfd" + MP_PRIVATE  # if its data is outside /dev/shm (csrc/mem/store_file.h)
 
 
 def add(cluster: ClusterLike) -> None:

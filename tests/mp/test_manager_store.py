@@ -60,7 +60,7 @@ def list_holders(label):
 
 
 def remove_abandoned(name):
-    """Its guard would wait for a minute if the sweep of a parallel test noticed it first."""
+    """Do not wait for the guard's grace period."""
     eventually(lambda: not segments_of(name) or clear(name), "no process uses the cluster")
 
 
@@ -187,7 +187,9 @@ def test_process_that_starts_after_the_creator_was_killed_finds_the_data():
         try:
             creator.kill()
             creator.wait()
-            assert run(USER, proxies).stdout == "1 2 first second\n"
+            dsm.Cluster(nodes=1).close()  # another program removes stale segments as it starts
+            result = run(USER, proxies)
+            assert result.stdout == "1 2 first second\n", result.stderr
         finally:
             os.kill(guard, signal.SIGCONT)
 

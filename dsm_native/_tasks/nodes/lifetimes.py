@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._base.restart import Restarts, find_ready_pids
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.stale_segments import FOLDER, MP_PRIVATE, control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.unit import GUARD, find_unit
 from dsm_native._native import steady_time as time
@@ -192,7 +192,7 @@ def ensure_guard(handle: Handle, *, starts: bool = False) -> None:
     if lacks_interpreter():
         _warn_of_bundle()
         return
-    grace_s = CHILD_START_S if handle.name.endswith(attached.MP_PRIVATE) else 0
+    grace_s = CHILD_START_S if handle.name.endswith(MP_PRIVATE) else 0
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
     words = [
         interpreter(),
