@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base import stale_segments
+from dsm_native._base.stale_segments import MP_STORE_FILE
 from dsm_native._base.validation import (
     NODES_MAX,
     OWN_REGIONS,
@@ -30,7 +31,6 @@ from dsm_native._native.cluster.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.cluster.members import set_linger, sizes, watching
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native._native.lifetime import rules
-from dsm_native._store.attached import MP_STORE_FILE
 from dsm_native._store.health.log import log_setting
 from dsm_native._tasks.nodes.lifetimes import LINGER_MAX_S, ensure_guard
 from dsm_native.exceptions import ClusterExistsError, UsageError
