@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.spare_nodes import remove_idle, spare_nodes
-from dsm_native._base.stale_segments import control_of, segment_of
+from dsm_native._base.stale_segments import MP_STORE_FILE, control_of, segment_of
 from dsm_native._base.validation import (
     START_TIMEOUT_S,
     check_count,
@@ -88,7 +88,7 @@ class Elastic(Tasks):
         """
         remove_idle(self._handle)
         name = self._handle.name
-        if name.endswith(attached.MP_STORE_FILE):  # its node's segment has no name
+        if name.endswith(MP_STORE_FILE):  # its node's segment has no name
             return [control_of(name)]
         nodes = [node for node, entry in node_table(self._handle).items() if entry[0] != "leaving"]
         return [control_of(name), *(segment_of(name, node) for node in nodes)]

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Self, TypeVar
 
 from dsm_native._base.log import warn
-from dsm_native._base.stale_segments import FOLDER
+from dsm_native._base.stale_segments import FOLDER, MP_STORE_FILE
 from dsm_native._managers.owned import descriptors, holds, stalemate
 from dsm_native._managers.owned.bundles import Bundles, build_bundles
 from dsm_native._managers.owned.holders import Holders, Key, find_holders
@@ -74,7 +74,7 @@ class Owner:
     def store_bytes(self) -> int:
         """The capacity of the store."""
         memory, segment = os.statvfs(FOLDER), int(sizes(self.region._handle)["segment_bytes"])
-        if self.cluster_name.endswith(attached.MP_STORE_FILE):
+        if self.cluster_name.endswith(MP_STORE_FILE):
             return segment
         return min(segment, memory.f_blocks * memory.f_frsize or segment)  # 0 means no limit
 

@@ -9,11 +9,11 @@ from typing import Any
 
 from dsm_native._base import other_releases, stale_segments
 from dsm_native._base.printable import format_size
+from dsm_native._base.stale_segments import MP_STORE_FILE
 from dsm_native._cluster import expiry
 from dsm_native._cluster.cluster import visit
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
-from dsm_native._store.attached import MP_STORE_FILE
 from dsm_native._store.health.failures import Failure
 from dsm_native._store.health.stats import lifetime_text, saving_text, state_text
 from dsm_native._tools.cli.output import emit
