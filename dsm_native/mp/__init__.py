@@ -1,7 +1,8 @@
 """`multiprocessing` with its standard meaning, through shared memory and safe under kills.
 
 `Pool`, `ProcessPoolExecutor`, `Queue`, `JoinableQueue`, `Pipe`, `Manager` and the contexts are
-ours. Every other name and submodule is the standard library's.
+ours, and so are the classes of a pool's report. Every other name and submodule is the standard
+library's.
 """
 
 from __future__ import annotations
@@ -35,8 +36,19 @@ if TYPE_CHECKING:
     from dsm_native.mp import pool as pool
     from dsm_native.mp import queues as queues
     from dsm_native.mp.executor import ProcessPoolExecutor as ProcessPoolExecutor
+    from dsm_native.mp.report import ChunkReport as ChunkReport
+    from dsm_native.mp.report import PoolReport as PoolReport
+    from dsm_native.mp.report import WorkerReport as WorkerReport
 else:
     __all__ = [*multiprocessing.__all__, "ProcessPoolExecutor"]
+
+# The module of each name that is imported at first use, so that a script starts sooner.
+_EXPORTS = {
+    "ProcessPoolExecutor": "executor",
+    "ChunkReport": "report",
+    "PoolReport": "report",
+    "WorkerReport": "report",
+}
 
 _context = ModuleContext()
 get_context = _context.get_context  # type: ignore[assignment]
@@ -53,8 +65,8 @@ if "multiprocessing.forkserver" in sys.modules:
 
 
 def _load_name(name: str) -> Any:
-    if name == "ProcessPoolExecutor":  # a script that needs only a pool starts sooner without it
-        return importlib.import_module(f"{__name__}.executor").ProcessPoolExecutor
+    if name in _EXPORTS:
+        return getattr(importlib.import_module(f"{__name__}.{_EXPORTS[name]}"), name)
     if name.startswith("_"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return _import_submodule(name) or getattr(multiprocessing, name)
@@ -65,4 +77,4 @@ if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), "ProcessPoolExecutor"})
+    return sorted({*globals(), *_EXPORTS})

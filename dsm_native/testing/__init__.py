@@ -8,13 +8,16 @@ virtual time, from one seed, under a plan of `Fault` objects. An `Invariant` che
 
 *Histories*: a `Recorder` logs the operations of processes that may be killed at any time. `merge`
 combines the logs into one history. A checker returns a `Verdict`, which for an incorrect history
-includes the few operations that prove it. Nothing here imports the native extension.
+includes the few operations that prove it. Only the included protocols use the native extension.
 
     with Recorder(directory, "reader-1") as recorder:
         with recorder.recording("get", "x") as outcome:
             outcome.value = region.get("x")
     print(check_linearizable(merge(directory)))
 """
+
+import importlib
+from typing import TYPE_CHECKING, Any
 
 from dsm_native.testing.causal import check_causal
 from dsm_native.testing.eventual import check_eventual, last_write_wins
@@ -44,6 +47,9 @@ from dsm_native.testing.serializable import (
 from dsm_native.testing.shrink_plan import shortest_failure
 from dsm_native.testing.simulator import Counts, Simulation
 from dsm_native.testing.verdict import UndecidedError, Verdict, Violation
+
+if TYPE_CHECKING:
+    from dsm_native._native.testing.detector import MembershipNode as MembershipNode
 
 __all__ = [
     "CLIENT",
@@ -83,3 +89,13 @@ __all__ = [
     "shortest_failure",
     "write_history",
 ]
+
+
+def _load_name(name: str) -> Any:
+    if name == "MembershipNode":  # the checkers work without this binding
+        return importlib.import_module("dsm_native._native.testing.detector").MembershipNode
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+    __getattr__ = _load_name
