@@ -3,7 +3,7 @@
 Usage: footprint_probe.py CLUSTER FOLDER LIBRARIES ENTRY...
 
 Each line of input is run as a statement, and is answered by a JSON list of the changes so far. A
-change is a column and a name, as in the table of docs/caveats.md. A detail may follow a colon.
+change is a column and a name, as in the table of docs/limits.md. A detail may follow a colon.
 """
 
 import atexit

@@ -1,4 +1,4 @@
-"""Each entry point changes its process exactly as the table in docs/caveats.md says."""
+"""Each entry point changes its process exactly as the table in docs/limits.md says."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LIBRARIES = {"dsm_native.joblib_backend": "joblib", "dsm_native.torch": "torch"}
 
 def read_table():
     """Return the changes of each entry point, as counts by column and name."""
-    page = (ROOT / "docs/caveats.md").read_text()
+    page = (ROOT / "docs/limits.md").read_text()
     header, _, *rows = page[page.index("| Entry point |") :].partition("\n\n")[0].splitlines()
     columns, table = [cell.strip() for cell in header.split("|")[3:-1]], {}
     for row in rows:

@@ -1,6 +1,6 @@
 """Every public method has a row in `benches/calls/rows.py`, or a reason why it needs none.
 
-The public classes are those of `dsm_native.__all__` and `docs/api`, and the managed proxies.
+The public classes are those of `dsm_native.__all__` and docs/api.md, and the managed proxies.
 """
 
 import ast
@@ -41,7 +41,7 @@ def name_of(kind):
 
 
 def public_classes():
-    pages = "".join(map(text, found("docs/api/*.md")))
+    pages = "".join(map(text, found("docs/api.md")))
     documented = map(pkgutil.resolve_name, re.findall(r"autoclass:: ([\w.]+)", pages))
     importlib.import_module("dsm_native._managers.manager")  # defines the proxies
     candidates = [*(getattr(dsm, name) for name in dsm.__all__), *documented]

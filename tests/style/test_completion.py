@@ -1,6 +1,6 @@
 """Public objects show only documented names, so that an editor completes only the API.
 
-A name counts as documented if docs/api or the class's `Attributes` section lists it, or a base
+A name counts as documented if docs/api.md or the class's `Attributes` section lists it, or a base
 class from the standard library defines it. Give every other attribute a leading underscore.
 """
 
@@ -17,7 +17,7 @@ from pathlib import Path
 import dsm_native as dsm
 
 HERE = Path(__file__).parent
-API = HERE.parents[1] / "docs" / "api"
+API = HERE.parents[1] / "docs" / "api.md"
 EVERY_MEMBER = "*"
 # The reference describes these in prose, or by the standard class that they come from.
 COMMON = {"name", "allow_pickle", "consistency", "replication_factor"}
@@ -30,7 +30,7 @@ DESCRIBED = {
 def documented_members() -> dict[str, set[str]]:
     """Return the documented attribute names by class name."""
     members: dict[str, set[str]] = defaultdict(set)
-    text = "\n".join(page.read_text() for page in API.glob("*.md"))
+    text = API.read_text()
     for owner, name in re.findall(r"auto(?:method|property|attribute):: \S*\.(\w+)\.(\w+)", text):
         members[owner].add(name)
     for owner, names in re.findall(r"autoclass:: \S*\.(\w+).*\n +:members:(.*(?:\n +\w.*)*)", text):

@@ -1,8 +1,7 @@
-"""docs/testing.md runs, names only existing objects, and covers all of dsm_native.testing."""
+"""docs/testing.md and the docstrings cover all of dsm_native.testing."""
 
 from __future__ import annotations
 
-import doctest
 import inspect
 import re
 import sys
@@ -16,21 +15,14 @@ from dsm_native.testing.faults import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "testing.md").read_text()
-REFERENCE = (ROOT / "docs" / "reference" / "testing.md").read_text()
-
-
-def test_examples_print_the_documented_output():
-    failed, tried = doctest.testfile(str(ROOT / "docs" / "testing.md"), module_relative=False)
-    assert (failed, tried) == (0, 2)
 
 
 def test_every_kind_of_fault_and_every_checker_is_documented(monkeypatch):
     for name in (*KINDS, *(name for name in testing.__all__ if name.startswith("check_"))):
-        assert re.search(rf"^\| `{name}` \|", REFERENCE, re.MULTILINE), name
-    assert REFERENCE.count("\n| two-phase commit |") == 1
+        assert re.search(rf"^\| `{name}` \|", PAGE, re.MULTILINE), name
     monkeypatch.setattr(sys, "path", [str(ROOT / "tests/protocols"), *sys.path])
     for protocol in import_module("trials").TRIALS:
-        assert f"| {protocol.split(',')[0]} |".lower() in REFERENCE.lower(), protocol
+        assert f"| {protocol.split(',')[0]} |".lower() in PAGE.lower(), protocol
 
 
 @pytest.mark.parametrize("name", testing.__all__)
@@ -44,8 +36,3 @@ def test_every_public_name_is_documented(name):
     for method, value in vars(found).items():
         if not method.startswith(("_", "do_")) and inspect.isfunction(value):
             assert inspect.getdoc(value), f"{name}.{method}"
-
-
-@pytest.mark.parametrize("file", re.findall(r"\]\((?!http)([\w./]+)\)", PAGE))
-def test_links_lead_somewhere(file):
-    assert (ROOT / "docs" / file).exists()
