@@ -23,7 +23,7 @@ KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 ## help: List the main targets
 help:
 	@sed -n 's/^## //p' Makefile | awk -F ': ' '{ printf "make %-10s %s\n", $$1, $$2 }'
-	@echo "docs/development.md describes the other targets."
+	@echo "docs/internals.md describes the other targets."
 
 $(BIN)/python:
 	@$(PYTHON) scripts/machine.py check
@@ -187,7 +187,7 @@ $(VENV)/bench: $(VENV)/built $(VENV)/test
 
 ## bench: Measure the published figures against the peers, and write them into the docs
 bench: build $(VENV)/bench
-	$(BIN)/python -m benches; status=$$?; $(BIN)/python -m benches.tools.publish --run build/bench && exit $$status
+	$(BIN)/python -m benches $(if $(MINUTES),--minutes $(MINUTES)); status=$$?; $(BIN)/python -m benches.tools.publish --run build/bench && exit $$status
 
 $(VENV)/microbench: $(VENV)/test
 	$(BIN)/python -m pip install -q --group microbench

@@ -5,15 +5,16 @@ Without names, it runs the parts behind the published figures. The results are s
 """
 
 import argparse
+import math
 import sys
+import time
 from pathlib import Path
 
 from benches import ROOT
-from benches.harness import machine, plot, table
-from benches.harness.figures import list_published_parts
+from benches.harness import machine, table
+from benches.harness.figures import PUBLISHED_PARTS
 from benches.harness.parts import find_parts, load_part, run_part
 from benches.harness.results import read_results, write_results
-from benches.peers import OURS
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -22,17 +23,18 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("parts", nargs="*", help=f"any of {', '.join(names)}")
     parser.add_argument("--quick", action="store_true", help="a smoke test with tiny sizes")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "bench", help="a folder")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="the whole run's limit")
     options = parser.parse_args()
     subjects = {name: name.partition(".")[0] for name in names}
     if unknown := set(options.parts) - {*names, *subjects.values()}:
         parser.error(f"no such part or subject: {', '.join(sorted(unknown))}; see --help")
-    wanted = set(options.parts or list_published_parts())
-    options.parts = [name for name in names if wanted & {name, subjects[name]}]
+    wanted = [name for name in names if {*options.parts} & {name, subjects[name]}]
+    options.parts = wanted or PUBLISHED_PARTS
     return options
 
 
 def report(path: Path) -> None:
-    """Print and save the table of a run, and draw the chart of the peers."""
+    """Print and save the table of a run."""
     result = read_results(path)
     heading = f"{machine.one_line(result['machine'])}\n{machine.quietness(**result['noise'])}"
     if result["quick"]:
@@ -41,11 +43,6 @@ def report(path: Path) -> None:
     text = table.report(result["rows"], latencies, absent, heading)
     print(text)
     path.with_name("targets.md").write_text(f"{text}\n")
-    if OURS in latencies:
-        try:
-            plot.draw_peers(latencies, path.with_name("peers.png"))
-        except ImportError as error:
-            print(f"no chart: not installed ({error})")
 
 
 def main() -> int:
@@ -56,8 +53,10 @@ def main() -> int:
     noise = {"before": machine.noise()}
     result = {"machine": host, "noise": noise, "quick": options.quick, "parts": {}}
     version = host["packages"]["dsm_native"]
+    deadline = time.monotonic() + 60 * options.minutes
     for name, part in parts.items():
-        entry = result["parts"][name] = run_part(part, options.quick) | {"version": version}
+        entry = run_part(part, options.quick, deadline - time.monotonic())
+        result["parts"][name] = entry | {"version": version}
         noise["after"] = machine.noise()
         write_results(result, path)
         print(f"{name}: {entry['seconds']} s{', FAILED' * bool(entry['error'])}", file=sys.stderr)

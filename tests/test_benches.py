@@ -21,14 +21,13 @@ sys.path.append(str(ROOT))
 
 from benches.harness import (  # noqa: E402
     comparisons,
-    figures,
     parts,
+    programs,
     results,
     rounds,  # noqa: E402
     table,  # noqa: E402
     workload,  # noqa: E402
 )
-from benches.tools import publish  # noqa: E402
 
 pytestmark = pytest.mark.timeout(420)  # a minute where nothing else runs
 MAY_BE_ABSENT = {"agreed_pysyncobj", "agreed_etcd", "memoize_diskcache"}
@@ -37,7 +36,7 @@ MAY_BE_ABSENT |= {"hosts_chunks_dask", "hosts_chunks_ray"}
 MAY_BE_ABSENT |= {"ring_lookup", "near_get", "near_seen", "etcd_put", "etcd_get"}
 MAY_BE_ABSENT |= {"memoize_dogpile", "memoize_django", "hit_ratio"}
 MAY_BE_ABSENT |= {"cache_bounded", "cache_evict", "memoize_miss", "cache_write_back"}
-MAY_BE_ABSENT |= {"task_grid_search", "task_state_dict", "task_state_dict_read"}
+MAY_BE_ABSENT |= {"task_pipeline", "task_grid_search", "task_state_dict", "task_state_dict_read"}
 MAY_BE_ABSENT |= {"threads_read", "threads_write", "threads_cache"}
 MAY_BE_ABSENT |= {"agreed_pysyncobj_batches", "agreed_etcd_batches"}
 MAY_BE_ABSENT |= {"processes_reads", "processes_mix", "processes_writes"}
@@ -47,7 +46,7 @@ BRIEF_PARTS += ["recovery.killed_holders", "cluster.rebalance", "cluster.ring"]
 PARTS = {name: parts.load_part(name) for name in parts.find_parts()}
 BY_NAME = {target.name: target for part in PARTS.values() for target in part.TARGETS}
 MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("frozen_file_", "hosts_pool_"))}
-MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("published_", "numeric_"))}
+MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("published_", "numeric_", "maps_"))}
 LMDB_ROWS = {name for name in BY_NAME if "lmdb" in name or name.startswith("view")} - MAY_BE_ABSENT
 
 
@@ -134,12 +133,11 @@ def test_latencies_are_ordered_and_absent_stores_have_a_reason(quick):
     assert "THE FIGURES MEAN NOTHING" in text
 
 
-def test_the_machine_is_named_and_the_plot_is_drawn(quick):
+def test_the_machine_is_named_and_the_table_is_saved(quick):
     text, result, folder = quick
     for part in ("cpu", "kernel", "python", "date"):
         assert result["machine"][part] in text
     assert (folder / "targets.md").read_text() in text
-    assert (folder / "peers.png").exists() != ("no chart: not installed" in text)
 
 
 @pytest.mark.parametrize(
@@ -195,6 +193,8 @@ def measure(quick):
     [
         ("1 / 0", 100, "exited with status 1"),
         ("signal.pause()", 0.3, "exceeded its limit of 0.3 s"),
+        ("signal.pause()", 0, "had no time left"),
+        ("Findings(errors=['a job failed'])", 100, "reported that a job failed"),
         ("Findings()", 100, "reported other rows than its TARGETS: row"),
         ("Findings({'new': spread([1, 2])})", 100, "reported other rows than its TARGETS: new"),
         ("Findings({'row': spread([1, 2])}, {'raw': {1}})", 100, "returned invalid findings"),
@@ -212,11 +212,31 @@ def test_failed_part_is_reported_in_its_rows(findings, limit_s, error, tmp_path,
     assert [row["verdict"] for row in entry["rows"]] == [f"not measured: the part {entry['error']}"]
 
 
+def test_stuck_peer_is_stopped_and_a_failed_program_spares_the_others():
+    def create_program(name, peer, **stuck):
+        sources = {"ours": "print(1)", "peer": peer, **stuck}
+        commands = {side: [sys.executable, "-c", source] for side, source in sources.items()}
+        rows = [programs.Row("time", "ours", "peer")]
+        return programs.Program(name, name, commands, rows, stoppable=stuck)
+
+    good = create_program("good", "print(1)", stuck="import signal; signal.pause()")
+    listed = [create_program("exits", "exit(3)"), create_program("differs", "print(2)"), good]
+    found = programs.measure_programs(listed, 2)
+    assert found.errors == [
+        "exits failed with CalledProcessError",
+        "differs failed with ValueError",
+    ]
+    assert [*found.figures] == ["good_time_ours_peer"]
+    costs = found.raw["programs"]["good"]
+    assert {side: len(seconds) for side, seconds in costs["time"].items()} == {"ours": 2, "peer": 2}
+    assert [*costs["stopped"]] == ["stuck"]
+
+
 def test_comparison_shows_the_median_ratio_to_the_fastest_peer_or_why_there_is_none():
     row = comparisons.Comparison("a call", "times", "ours", {"slow": "Slow", "fast": "Fast"}, 1)
     shown = row.evaluate({"times": {"ours": [1, 2, 9], "slow": [9, 9, 9], "fast": [1, 4, 3]}})
     assert (shown.pop("low"), shown.pop("high")) == (0.75, 2)
-    assert shown == {"what": "a call", "ours_s": 2, "peer": "Fast", "peer_s": 3, "ratio": 1}
+    assert shown == {"what": "a call", "ours_s": 2, "peer": "Fast", "ratio": 1}
     assert row.evaluate({"times": {"ours": [1, 2]}})["missing"] == "Slow, Fast did not run"
     assert "no rounds" in row.evaluate({})["missing"]
 
@@ -273,43 +293,6 @@ def test_zipf_draws_the_first_rank_most_often():
     assert shares[0] / len(drawn) == pytest.approx(1 / harmonic, rel=0.15)
 
 
-@pytest.mark.parametrize(
-    ("low", "ratio", "high", "text"),
-    [(0.9, 1.04, 1.5, "tie (0.90–1.50)"), (0.9, 1.2, 1.5, "1.2 × (0.90–1.50)"), (2, 3, 4, "3.0 ×")],
-)
-def test_ratio_without_a_clear_winner_shows_its_spread(low, ratio, high, text):
-    assert publish.format_ratio(ratio, {"low": low, "high": high}) == text
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"), [([], "over 2 ×"), ([8], "2.0 ×"), ([1, 2, 4], "0.50 ×")]
-)
-def test_stopped_single_and_repeated_runs_are_compared_with_joblib(seconds, text):
-    assert publish.format_against_joblib(figures.compare_with_joblib(seconds, [2, 4, 8])) == text
-
-
 def test_every_published_program_is_pinned():
     pins = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]["published"]
     assert {pin.partition("==")[0] for pin in pins} == {*PARTS["programs.published"].PROGRAMS}
-
-
-def test_comparisons_are_grouped_by_subject_with_two_digits_and_ties():
-    def create_part(subject, *times):
-        peer = {"peer": "peer", "peer_s": 1}
-        rows = [peer | {"what": what, "ours_s": it, "ratio": it} for what, it in times]
-        return {"subject": subject, "comparisons": rows}
-
-    run = [
-        create_part("A", ("call a", 2367), ("call b", 0.998)),
-        create_part("B", ("call c", 0.5), ("call c", 1.06)),
-        create_part("A", ("call d", 0.0301)),
-    ]
-    text = publish.format_comparisons({"parts": dict(enumerate(run))})
-    assert [line for line in text.splitlines() if line.startswith(("#", "| call"))] == [
-        "### A",
-        "| call d | 30 ms | peer | 1.0 s | 0.030 × |",
-        "| call b | 1.0 s | peer | 1.0 s | tie |",
-        "| call a | 2,400 s | peer | 1.0 s | **2,400 ×** |",
-        "### B",
-        "| call c | 1.1 s | peer | 1.0 s | **1.1 ×**; 0.50 × for peer |",
-    ]

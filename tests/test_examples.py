@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import json
 import re
 import subprocess
 import sys
@@ -247,52 +246,6 @@ def test_segment_format_is_that_of_the_headers(tmp_path: Path) -> None:
     subprocess.run(["gcc", "-std=gnu11", f"-I{core}", *files, "-o", program], check=True)
     ran = subprocess.run([program], capture_output=True, text=True, check=True)
     assert ran.stdout.splitlines() == shown
-
-
-def test_measurements_are_written_by_the_script_and_only_between_its_markers(
-    tmp_path: Path,
-) -> None:
-    percentiles = {"p50": 0.123, "p99": 4.56, "p99.9": 7, "max": 8, "operations": 9}
-    result = {
-        "machine": {
-            "cpu": "a processor",
-            "cpus": 2,
-            "memory_gib": 4.0,
-            "kernel": "Linux 6",
-            "python": "CPython 3",
-            "date": "today",
-            "packages": {"dsm_native": "9.9"},
-        },
-        "noise": {key: {"load_average_1min": 0.1, "steal_ticks": 1} for key in ("before", "after")},
-        "quick": True,
-        "parts": {
-            "regions.latency": {
-                "subject": "Regions",
-                "version": "9.9",
-                "error": "exited with status 3",
-                "rows": [],
-                "comparisons": [{"what": "A call", "missing": "Ray did not run"}],
-                "raw": {
-                    "absent_stores": {"Ray object store": "not installed"},
-                    "latency_us": {"dsm_native": {"get": percentiles, "put": percentiles}},
-                },
-            }
-        },
-    }
-    (tmp_path / "latest.json").write_text(json.dumps(result))
-    script = [sys.executable, "-m", "benches.tools.publish", "--run", tmp_path]
-    shown = subprocess.check_output([*script, "--print"], text=True, cwd=ROOT)
-    assert "regions.latency on a processor, today" in shown
-    assert "| The part `regions.latency` | exited with status 3 |" in shown
-    assert "| A call | Ray did not run |" in shown
-    assert "| **dsm_native** | 0.12 / 4.6 µs | 0.12 / 4.6 µs |" in shown
-    assert "| Ray object store | – | – | not measured: not installed |" in shown
-    refused = subprocess.run(script, capture_output=True, text=True, check=False, cwd=ROOT)
-    assert refused.returncode == 1
-    assert "figures mean nothing" in refused.stderr
-    assert (Path(ROOT) / "README.md").read_text() == README
-    for name in re.findall(r"<!-- figures:(\w+) -->", README):
-        assert f"== {name}\n" in shown
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])

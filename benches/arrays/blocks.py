@@ -16,7 +16,6 @@ import time
 import numpy as np
 
 import dsm_native as dsm
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, interleave, ratio
 from benches.harness.targets import Target
 from dsm_native._native.arrays.pages import copy_pages
@@ -338,15 +337,6 @@ TARGETS = (
     ),
     Target("heat_joblib", "2 workers, heat equation / joblib, memmapping", None, None),
     Target("heat_ray", "2 workers, heat equation / Ray", None, None),
-)
-COMPARISONS = (
-    Comparison(
-        "Two steps of a stencil on 2,048 × 2,048, in atomic blocks",
-        "array_heat_joblib_seconds",
-        "ours",
-        {"joblib": "joblib with `np.memmap`"},
-        unit_s=1,
-    ),
 )
 
 

@@ -12,7 +12,6 @@ import time
 from functools import partial
 
 import dsm_native as dsm
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio, spread
 from benches.harness.targets import Target
 
@@ -84,15 +83,6 @@ def data_set(rounds: int, records: int = 200_000) -> Findings:
 TARGETS = (
     Target("data_set", "random read of one of 200,000 records, 4 loaders", None, None, "µs"),
     Target("data_set_lmdb", "random record read / py-lmdb, one transaction per epoch", None, None),
-)
-COMPARISONS = (
-    Comparison(
-        "4 loaders read random records of 2 KiB, per record",
-        "data_set_us_per_record",
-        "dsm",
-        {"lmdb": "LMDB, one transaction"},
-        unit_s=1e-6,
-    ),
 )
 
 

@@ -3,7 +3,6 @@
 import time
 
 from benches.arrays._large_data import ROWS, first_put, measure_rows, named_array, share
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings
 from benches.harness.targets import Target
 
@@ -17,9 +16,6 @@ IDLE_ROWS = tuple(
 )
 TARGETS = tuple(
     Target(row.name(PREFIX), f"{row.what} / {row.peer}", row.must, row.aim) for row in IDLE_ROWS
-)
-COMPARISONS = tuple(
-    Comparison(row.what, row.name(PREFIX), "ours", {"peer": row.peer}, 1) for row in IDLE_ROWS
 )
 
 

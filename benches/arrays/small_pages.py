@@ -3,7 +3,6 @@
 import ctypes
 
 from benches.arrays._large_data import ROWS, measure_rows
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings
 from benches.harness.targets import Target
 
@@ -12,10 +11,6 @@ PREFIX = "small_pages"
 TIME_LIMIT_S = 400
 TARGETS = tuple(
     Target(row.name(PREFIX), f"{row.what}, no huge pages / {row.peer}", None, None) for row in ROWS
-)
-COMPARISONS = tuple(
-    Comparison(f"{row.what}, no huge pages", row.name(PREFIX), "ours", {"peer": row.peer}, 1)
-    for row in ROWS
 )
 
 

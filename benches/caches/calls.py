@@ -352,12 +352,6 @@ COMPARISONS = (
         "memoize",
         {"lru_cache": "`functools.lru_cache`, not shared"},
     ),
-    Comparison(
-        "`memoize` miss that evicts",
-        "ns_per_memoize_miss",
-        "dsm_native",
-        {"peer": "cachetools, not shared"},
-    ),
 )
 
 

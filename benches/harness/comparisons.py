@@ -38,7 +38,6 @@ class Comparison:
             "what": self.what,
             "ours_s": statistics.median(ours) * self.unit_s,
             "peer": self.peers[best],
-            "peer_s": statistics.median(rounds[best]) * self.unit_s,
             "ratio": figure.value,
             "low": figure.low,
             "high": figure.high,

@@ -1,7 +1,6 @@
 """The published figures, `benches/results/figures.json`, and how a run's results become them.
 
-The file has one entry for each part behind a published figure. An entry holds medians and ratios,
-and no raw rounds.
+The file has one entry for each published part. An entry holds medians and ratios, and no rounds.
 """
 
 import json
@@ -9,78 +8,48 @@ from pathlib import Path
 from statistics import median
 
 from benches import RESULTS
-from benches.harness.parts import find_parts, load_part
-from benches.harness.rounds import ratio
+from benches.harness.programs import compare_rounds
 
 FIGURES = RESULTS / "figures.json"
-# The docs quote rows or tables of these parts. Every part with `COMPARISONS` is published too.
-QUOTED_PARTS = {
-    *("arrays.frames", "arrays.idle_memory", "arrays.large_data", "arrays.small_pages"),
-    *("frozen.files", "frozen.objects", "frozen.options", "frozen.peers", "frozen.pools"),
-    *("programs.libraries", "programs.numeric", "programs.published", "programs.readme"),
-    *("caches.hit_ratios", "cluster.shared_lines", "frozen.streams", "programs.workers"),
-    *("recovery.saving", "regions.latency", "replication.costs"),
-    *("tasks.hosts_batches", "tasks.pool_grid"),
-}
-ROW_FIELDS = "name", "what", "unit", "measured", "low", "high"
-# A part reduces these itself.
-REDUCED_TABLES = {"absent_stores", "costs_us", "hit_ratios"}
-REDUCED_TABLES |= {"latency_us", "shared_lines", "worker_curves"}
+# `make bench` runs these in this order, so a time limit cuts off the last ones.
+PUBLISHED_PARTS = (
+    *("programs.numeric", "programs.maps", "programs.futures", "programs.frozen"),
+    *("regions.basic_calls", "regions.listings_and_locks", "caches.calls"),
+    *("sync.locks_and_queues", "sync.everyday", "replication.costs", "tasks.pipeline"),
+    *("programs.published", "tasks.pool_grid", "tasks.maps", "tasks.resume", "tasks.hosts"),
+    *("arrays.frames", "arrays.large_data"),
+)
+OUR_SIDES = ("ours", "fork", "forkserver")
 
 
-def list_published_parts() -> list[str]:
-    parts = find_parts()
-    return [it for it in parts if it in QUOTED_PARTS or hasattr(load_part(it), "COMPARISONS")]
+def reduce_cost(rounds: dict[str, list[float]]) -> dict:
+    """Return each side's median, and the ratios of our sides to each peer with as many rounds."""
+    ratios = {}
+    for side in OUR_SIDES:
+        for peer, values in rounds.items():
+            if peer not in OUR_SIDES and len(values) == len(rounds.get(side, ())):
+                it = compare_rounds(rounds[side], values)
+                ratios[f"{side} / {peer}"] = {"ratio": it.value, "low": it.low, "high": it.high}
+    return {side: median(values) for side, values in rounds.items()} | ratios
 
 
-def compare_with_joblib(seconds: list[float], joblib: list[float]) -> dict | None:
-    """Return a ratio with its quartiles, or None for a run that was stopped."""
-    if not seconds:
-        return None
-    figure = ratio(seconds, joblib if len(seconds) > 1 else [median(joblib)])
-    return {"ratio": figure.value, "low": figure.low, "high": figure.high}
+def reduce_program(costs: dict) -> dict:
+    return costs | {cost: reduce_cost(costs[cost]) for cost in ("time", "memory") if cost in costs}
 
 
-def take_medians(rounds: dict[str, list[float]]) -> dict[str, float]:
-    return {name: median(values) for name, values in rounds.items() if values}
-
-
-def reduce_program(rounds: dict) -> dict:
-    """Return each peer's median costs, and whatever else the part has recorded about it."""
-    times = rounds["time"]
-    table = {cost: take_medians(rounds[cost]) for cost in ("time", "memory")}
-    table["rounds"] = max(map(len, times.values()))
-    if "joblib" in times:
-        table["ratios"] = {it: compare_with_joblib(times[it], times["joblib"]) for it in times}
-    if "kill" in rounds:
-        table["kill"] = {peer: sorted({*outcomes}) for peer, outcomes in rounds["kill"].items()}
-        table["version"] = rounds["version"]
-    return table
-
-
-def reduce_tables(raw: dict) -> dict:
-    """Return the tables that the docs take from a part's raw rounds."""
-    tables = {name: table for name, table in raw.items() if name in REDUCED_TABLES}
-    for name, rounds in raw.items():
-        if name.startswith(("published_", "program_", "numeric_")):
-            tables[name] = reduce_program(rounds)
-    return tables
-
-
-def reduce_part(name: str, entry: dict) -> dict:
-    is_quoted = name in QUOTED_PARTS
-    rows = [{it: row[it] for it in ROW_FIELDS if it in row} for row in entry["rows"]]
-    return {key: entry[key] for key in ("subject", "version", "error", "comparisons")} | {
-        "rows": rows if is_quoted else [],
-        "tables": reduce_tables(entry["raw"]) if is_quoted else {},
+def reduce_part(entry: dict) -> dict:
+    programs = entry["raw"].get("programs", {})
+    return {key: entry[key] for key in ("version", "error", "comparisons")} | {
+        "programs": {name: reduce_program(costs) for name, costs in programs.items()},
+        "levels": entry["raw"].get("levels", {}),
     }
 
 
 def merge_run(figures: dict, run: dict) -> dict:
     """Return the figures with the published parts of a run in place of their former results."""
-    names = list_published_parts()
-    new = {name: reduce_part(name, it) for name, it in run["parts"].items() if name in names}
-    parts = {name: it for name, it in sorted((figures["parts"] | new).items()) if name in names}
+    new = {name: reduce_part(it) for name, it in run["parts"].items() if name in PUBLISHED_PARTS}
+    known = figures["parts"] | new
+    parts = {name: known[name] for name in PUBLISHED_PARTS if name in known}
     if new.keys() == parts.keys():
         return {"machine": run["machine"], "noise": run["noise"], "again": [], "parts": parts}
     note = f"{', '.join(new)} on {run['machine']['cpu']}, {run['machine']['date']}"

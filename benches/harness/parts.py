@@ -8,6 +8,7 @@ this module is the process of one part.
 import contextlib
 import importlib
 import json
+import math
 import os
 import pickle
 import signal
@@ -64,7 +65,9 @@ def run_process(command: list[str], limit_s: float) -> str | None:
 
 
 def check_rows(part: ModuleType, found: Findings) -> str | None:
-    """Return an error if the part has not reported exactly the rows that it declares."""
+    """Return the part's own errors, or one if it has not reported exactly its declared rows."""
+    if found.errors:
+        return f"reported that {' and '.join(found.errors)}"
     reported = found.figures.keys() | found.unmeasured.keys()
     differing = sorted(reported ^ {target.name for target in part.TARGETS})
     return f"reported other rows than its TARGETS: {', '.join(differing)}" if differing else None
@@ -74,7 +77,6 @@ def describe_findings(part: ModuleType, found: Findings, error: str | None) -> d
     """Return a part's entry in the results. It has every declared row, even after a failure."""
     comparisons = getattr(part, "COMPARISONS", ())
     return {
-        "subject": sys.modules[part.__package__].__doc__.splitlines()[0].rstrip("."),
         "error": error,
         "rows": [table.row(target, found, f"the part {error}") for target in part.TARGETS],
         "comparisons": [comparison.evaluate(found.raw) for comparison in comparisons],
@@ -82,13 +84,16 @@ def describe_findings(part: ModuleType, found: Findings, error: str | None) -> d
     }
 
 
-def run_part(part: ModuleType, quick: bool) -> dict:
-    """Measure a part, and return its entry in the results."""
+def run_part(part: ModuleType, quick: bool, left_s: float = math.inf) -> dict:
+    """Measure a part within `left_s` and its own limit, and return its entry in the results."""
     started = time.monotonic()
+    limit_s = min(getattr(part, "TIME_LIMIT_S", TIME_LIMIT_S), left_s)
+    if limit_s <= 0:
+        return describe_findings(part, Findings(), "had no time left") | {"seconds": 0}
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder, "findings")
         command = [sys.executable, "-m", __name__, part.__name__, str(int(quick)), str(output)]
-        error = run_process(command, getattr(part, "TIME_LIMIT_S", TIME_LIMIT_S))
+        error = run_process(command, limit_s)
         try:
             found = pickle.loads(output.read_bytes())
             entry = describe_findings(part, found, error or check_rows(part, found))

@@ -10,15 +10,11 @@ def write_results(result: dict, path: Path) -> None:
     partial.replace(path)
 
 
-def collect_parts(result: dict, mapping: str) -> dict:
-    """Return a result with the rows, comparisons and one mapping of all parts at its top level."""
+def read_results(path: Path) -> dict:
+    """Return a run, with the rows and the raw rounds of all parts also at its top level."""
+    result = json.loads(path.read_text())
     parts = result["parts"].values()
     return result | {
         "rows": [row for part in parts for row in part["rows"]],
-        "comparisons": [row for part in parts for row in part["comparisons"]],
-        mapping: {name: value for part in parts for name, value in part[mapping].items()},
+        "raw": {name: value for part in parts for name, value in part["raw"].items()},
     }
-
-
-def read_results(path: Path) -> dict:
-    return collect_parts(json.loads(path.read_text()), "raw")

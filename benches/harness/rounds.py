@@ -45,11 +45,13 @@ class Findings:
     figures: dict[str, Measurement] = field(default_factory=dict)
     raw: dict = field(default_factory=dict)
     unmeasured: dict[str, str] = field(default_factory=dict)
+    errors: list[str] = field(default_factory=list)
 
     def merge(self, other: "Findings") -> None:
         self.figures |= other.figures
         self.raw |= other.raw
         self.unmeasured |= other.unmeasured
+        self.errors += other.errors
 
 
 def one_round(prepare: Callable[[], Sequence], loop: Callable, operations: int) -> Callable:

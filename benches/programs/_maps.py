@@ -1,7 +1,7 @@
-"""Whole programs with one map: `python _maps.py PROGRAM PEER METHOD SCALE`.
+"""Whole programs with one map: `python _maps.py PROGRAM SIDE SCALE`.
 
-Each uses its peer's default settings, and prints its seconds from the pool's start to its end, and
-a digest of its results. It imports nothing from `benches`.
+Each uses its side's default settings, and prints a digest of its results. It imports nothing from
+`benches`.
 """
 
 import importlib
@@ -73,24 +73,25 @@ UNEVEN = {
 }
 
 
-def run_map(peer: str, method: str, workers: int, function: Callable, items: list[tuple]) -> list:
-    if peer == "joblib":
+def run_map(side: str, workers: int, function: Callable, items: list[tuple]) -> list:
+    if side == "joblib":
         import joblib
 
         return joblib.Parallel(workers)(joblib.delayed(function)(*item) for item in items)
-    if peer == "mpire":
+    if side == "mpire":
         import mpire
 
-        with mpire.WorkerPool(workers, start_method=method) as pool:
+        with mpire.WorkerPool(workers) as pool:
             return pool.map(function, items)
-    module = importlib.import_module("dsm_native.mp") if peer == "ours" else multiprocessing
-    with module.get_context(method).Pool(workers) as pool:
-        return pool.starmap(function, items, 1 if peer == "ideal" else None)
+    if side in ("standard", "ideal"):
+        context = multiprocessing.get_context("fork")
+    else:
+        context = importlib.import_module("dsm_native.mp").get_context(side)
+    with context.Pool(workers) as pool:
+        return pool.starmap(function, items, 1 if side == "ideal" else None)
 
 
 if __name__ == "__main__":
-    program, peer, method, scale = sys.argv[1:]
+    program, side, scale = sys.argv[1:]
     work = (REPEATING | UNEVEN)[program](float(scale))
-    start = time.perf_counter()
-    results = run_map(peer, method, SLEEPERS if program in UNEVEN else WORKERS, *work)
-    print(time.perf_counter() - start, hash(tuple(results)))
+    print(hash(tuple(run_map(side, SLEEPERS if program in UNEVEN else WORKERS, *work))))

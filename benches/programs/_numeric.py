@@ -74,13 +74,11 @@ def limit_threads() -> None:
 
 
 def run_tasks(peer: str, task: Callable[[int], float], seeds: range) -> list[float]:
-    if peer == "loop":
-        return [*map(task, seeds)]
     if peer == "joblib":
         from joblib import Parallel, delayed
 
         return Parallel(n_jobs=-1)(map(delayed(task), seeds))
-    if peer.startswith("standard"):
+    if peer in ("standard", "limited"):
         import multiprocessing as mp
 
         options = {} if peer == "standard" else {"initializer": limit_threads}

@@ -1,17 +1,14 @@
 """Jobs for packages from PyPI: _published PACKAGE PEER SCALE WORKERS.
 
 Each prints a digest of its result. The peer "ours" first runs the recipe of
-docs/from-multiprocessing.md, and nothing else differs. If `KILL_MARKER` names a path, one worker
-creates it and kills itself within a task.
+docs/pools.md, and nothing else differs.
 """
 
 import concurrent.futures
-import contextlib
 import hashlib
 import io
 import multiprocessing
 import os
-import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -27,27 +24,12 @@ if sys.argv[2:3] == ["ours"]:
     multiprocessing.get_context = mp.get_context
     concurrent.futures.ProcessPoolExecutor = mp.ProcessPoolExecutor
 
-KILL_MARKER = os.environ.get("KILL_MARKER")
-
-
-def die_if_asked() -> None:
-    """Kill the first worker that gets here."""
-    if KILL_MARKER and multiprocessing.parent_process():
-        with contextlib.suppress(FileExistsError):
-            os.mkdir(KILL_MARKER)
-            os.kill(os.getpid(), signal.SIGKILL)
-
-
-def take_logarithm(block: np.ndarray) -> np.ndarray:
-    die_if_asked()
-    return np.log1p(block)
-
 
 def run_dask(scale: float, workers: int) -> Any:
     import dask.array as da
 
     table = da.random.default_rng(1).random((int(20_000 * scale), 1000), chunks=(500, 1000))
-    table = table.map_blocks(take_logarithm, dtype=float)
+    table = table.map_blocks(np.log1p, dtype=float)
     scores = (table - table.mean(axis=0)) / table.std(axis=0)
     return scores.max(axis=0).compute(scheduler="processes", num_workers=workers).tolist()
 
@@ -59,7 +41,6 @@ class PatchLoader:
         self.scan = np.random.default_rng(number).random((2, 96, 96, 96), "f4")
 
     def __next__(self) -> dict[str, np.ndarray]:
-        die_if_asked()
         corners = np.random.randint(32, size=(2, 3))
         patches = [self.scan[:, x : x + 64, y : y + 64, z : z + 64] for x, y, z in corners]
         return {"data": np.stack(patches)}
@@ -81,7 +62,6 @@ def run_batchgenerators(scale: float, workers: int) -> Any:
 
 
 def compute_gaussian_likelihood(point: np.ndarray) -> float:
-    die_if_asked()
     return -0.5 * float(point @ point)
 
 
@@ -102,7 +82,6 @@ def run_dynesty(scale: float, workers: int) -> Any:
 def measure_similarity(pair: tuple[str, str]) -> float:
     from difflib import SequenceMatcher
 
-    die_if_asked()
     return SequenceMatcher(None, *pair).ratio()
 
 
@@ -120,7 +99,6 @@ def compute_pendulum_likelihood(parameters: np.ndarray) -> float:
     def derive(time: float, state: np.ndarray) -> tuple[float, float]:
         return state[1], -parameters[0] * np.sin(state[0]) - parameters[1] * state[1]
 
-    die_if_asked()
     times = np.linspace(0, 30, 100)
     angles = solve_ivp(derive, (0, 30), (0.3, 0), t_eval=times, rtol=1e-6).y[0]
     return -5000 * np.sum((angles - 0.3 * np.cos(times) * np.exp(-0.05 * times)) ** 2)
@@ -136,15 +114,6 @@ def run_emcee(scale: float, workers: int) -> Any:
     return sampler.get_chain().tolist()
 
 
-def register(linter: object) -> None:
-    """As a plugin of pylint, let a worker die while it parses a checked module."""
-    import astroid
-
-    astroid.MANAGER.register_transform(
-        astroid.nodes.Module, lambda _: die_if_asked(), lambda module: "json" in module.name
-    )
-
-
 def run_pylint(scale: float, workers: int) -> Any:
     import json
 
@@ -153,8 +122,8 @@ def run_pylint(scale: float, workers: int) -> Any:
 
     files = sorted(map(str, Path(json.__file__).parent.glob("*.py" if scale == 1 else "s*.py")))
     options = [f"--jobs={workers}", f"--rcfile={os.devnull}", "--persistent=n"]
-    plugins, output = ["--load-plugins=_published"] if KILL_MARKER else [], io.StringIO()
-    Run([*options, *plugins, *files], TextReporter(output), exit=False)
+    output = io.StringIO()
+    Run([*options, *files], TextReporter(output), exit=False)
     return output.getvalue()
 
 

@@ -15,14 +15,13 @@ import time
 from pathlib import Path
 
 from benches.harness import peak_memory
+from benches.harness.programs import remove_thread_variables
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
-from benches.programs.numeric import remove_thread_variables
 
 TIME_LIMIT_S = 600
 WORKERS = 4
 ROUNDS = 3
-README_PROGRAM, README_ROUNDS = "catalog", 5
 PRODUCTS = 200_000
 PEERS = ("ours", "standard")
 METHODS = ("forkserver", "fork")
@@ -67,15 +66,11 @@ def run_program(
     if name == "catalog":
         subprocess.run(commands["ours"], env=variables, stdout=subprocess.DEVNULL, check=True)
         file_mb = (folder / "catalog.frozen").stat().st_size / peak_memory.MB
-    repeats = range(README_ROUNDS if name == README_PROGRAM and not quick else 1)
-    memory = {
-        peer: [peak_memory.measure_command(commands[peer], variables) for _ in repeats]
-        for peer in PEERS
-    }
+    memory = {peer: [peak_memory.measure_command(commands[peer], variables)] for peer in PEERS}
     memory["ours"] = [peak + file_mb for peak in memory["ours"]]
     seconds: dict[str, list[float]] = {peer: [] for peer in PEERS}
     with tempfile.TemporaryFile() as output:  # a pipe would also wait for the fork server's exit
-        for number in range(1 if quick else README_ROUNDS if name == README_PROGRAM else ROUNDS):
+        for number in range(1 if quick else ROUNDS):
             for peer in reversed(PEERS) if number % 2 else PEERS:
                 start = time.perf_counter()
                 subprocess.run(commands[peer], env=variables, stdout=output, check=True)

@@ -199,18 +199,6 @@ TARGETS = (
 COMPARISONS = (
     Comparison("`get` of 64 bytes", "ns_per_get", "get dsm", {"get lmdb": "LMDB"}),
     Comparison("`put` of 64 bytes, two replicas", "ns_per_put", "put dsm 2", {"put lmdb": "LMDB"}),
-    Comparison(
-        "`get_many` of 64 bytes, per key",
-        "ns_per_get",
-        "get_many dsm",
-        {"get lmdb long": "LMDB, one transaction"},
-    ),
-    Comparison(
-        "`put_many` of 64 bytes over existing keys, per key",
-        "ns_per_put",
-        "put_many dsm 2",
-        {"put lmdb long": "LMDB, one transaction"},
-    ),
 )
 
 

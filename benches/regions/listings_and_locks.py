@@ -182,12 +182,6 @@ TARGETS = (
 )
 COMPARISONS = (
     Comparison(
-        "The 20 keys with one prefix among 500,000, against another hash table",
-        "prefix_redis",
-        "ours",
-        {"peer": "Redis `SCAN MATCH`"},
-    ),
-    Comparison(
         "Lock a key, change it, unlock",
         "key_lock_value",
         "ours",
@@ -200,7 +194,7 @@ COMPARISONS = (
         {"peer": "`multiprocessing.Lock` and numpy"},
     ),
     Comparison(
-        "The 20 keys with one prefix among 500,000, against a sorted store",
+        "Listing 20 of 500,000 keys by prefix",
         "prefix_lmdb",
         "ours",
         {"peer": "LMDB"},

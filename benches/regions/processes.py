@@ -11,7 +11,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, interleave, ratio
 from benches.harness.targets import Target
 from benches.harness.workload import Population, value_of
@@ -95,12 +94,6 @@ def time_round(pipes: list, count: int, *request: str) -> tuple[float, float]:
 
 TARGETS = tuple(
     Target(f"processes_{row}", f"{PROCESSES} processes {what} / {peer}", None, None)
-    for row, (what, peer) in ROWS.items()
-)
-COMPARISONS = tuple(
-    Comparison(
-        f"{PROCESSES} processes {what}, per call", f"processes_{row}", "ours", {"peer": peer}
-    )
     for row, (what, peer) in ROWS.items()
 )
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, Measurement, interleave, ratio
 from benches.harness.targets import Target
 from benches.harness.workload import KEY_COUNT, Population, batches, value_of
@@ -158,20 +157,6 @@ TARGETS = (
     Target("put_new_lmdb", "put_many of 1,000,000 new keys / py-lmdb putmulti", 1.2, 0.8),
     Target("items_lmdb", "items() over 1,000,000 keys / py-lmdb cursor", 1.5, 1.0),
     Target("memory_redis", "memory per 1,100 B value, 1 replica / Redis", 1.1, 0.95),
-)
-COMPARISONS = (
-    Comparison(
-        "`put_many` of a million new keys, per key",
-        "ns_per_bulk_item",
-        "put_new dsm",
-        {"put_new lmdb": "LMDB"},
-    ),
-    Comparison(
-        "`items()` of a million keys, per key",
-        "ns_per_bulk_item",
-        "items dsm",
-        {"items lmdb": "LMDB"},
-    ),
 )
 
 

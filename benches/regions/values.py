@@ -18,7 +18,6 @@ from contextlib import contextmanager
 from functools import partial
 
 import dsm_native
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, interleave, one_round, ratio
 from benches.harness.targets import Target
 from benches.peers import OURS, Peer, PeerAbsentError, open_peer
@@ -267,17 +266,6 @@ TARGETS = (
     Target("typed_key", "get with a UUID, date or enum key / with a string", 4.0, 2.0),
     Target("memoize_keywords", "memoize hit with keywords / with positional arguments", 3.0, 1.5),
     Target("busy_get", "get of 10 KB beside a busy thread / pickle.loads from a dict", 3.0, 1.5),
-)
-COMPARISONS = (
-    Comparison(
-        "`get` of a dataclass", "ns_per_dataclass", "get dsm", {"get lmdb": "LMDB with pickle"}
-    ),
-    Comparison(
-        "`put` of a dataclass", "ns_per_dataclass", "put dsm", {"put lmdb": "LMDB with pickle"}
-    ),
-    Comparison(
-        "`get` of 20 KB of nested JSON", "ns_per_json", "get dsm", {"get lmdb": "LMDB with pickle"}
-    ),
 )
 
 

@@ -4,7 +4,7 @@ Every region has three replicas on three nodes. `benches.tools.publish` draws th
 """
 
 import dsm_native as dsm
-from benches.harness.rounds import Findings, interleave, one_round, spread
+from benches.harness.rounds import Findings, interleave, one_round, ratio, spread
 from benches.harness.targets import Target
 from benches.harness.workload import Population, value_of
 from benches.replication.replicas import getting, putting
@@ -45,8 +45,12 @@ def measure(quick: bool) -> Findings:
                 contenders[f"cost_{kind}_{call}"] = one_round(prepare, loop, len(population.texts))
         taken = interleave(contenders, 3 if quick else 12)
     figures = {name: spread([ns / 1e3 for ns in taken[name]]) for name in contenders}
-    medians = {
-        label: {call: figures[f"cost_{kind}_{call}"].value for call in LOOPS}
+    factors = {
+        label: {
+            call: ratio(taken[f"cost_{kind}_{call}"], taken[f"cost_strong_{call}"]).value
+            for call in LOOPS
+        }
         for kind, label in KINDS.items()
+        if kind != "strong"
     }
-    return Findings(figures, raw={"ns_costs": taken, "costs_us": medians})
+    return Findings(figures, raw={"ns_costs": taken, "levels": factors})

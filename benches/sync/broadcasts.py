@@ -8,7 +8,6 @@ import contextlib
 import statistics
 import time
 
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 from benches.peers import PeerAbsentError, open_peer
@@ -27,14 +26,6 @@ TARGETS = (
         "CPU for 1,000 dicts to 500 consumers / channels_redis, whose consumers share one copy",
         None,
         None,
-    ),
-)
-COMPARISONS = (
-    Comparison(
-        "CPU time of a 500 kB message to a group of 500 consumers",
-        "broadcast_large",
-        "ours",
-        {"peer": "channels_redis"},
     ),
 )
 

@@ -16,7 +16,6 @@ from unittest import mock
 
 import numpy as np
 
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 from dsm_native import mp
@@ -135,10 +134,6 @@ ROWS = PROGRAMS | {
 TARGETS = tuple(
     Target(f"mp_pipe_{name}", f"`mp.Pipe`: {what} / the standard pipe", must, aim)
     for name, (what, _, must, aim) in ROWS.items()
-)
-COMPARISONS = tuple(
-    Comparison(f"`mp.Pipe`: {what}", f"mp_pipe_{name}", "ours", {"peer": "`multiprocessing.Pipe`"})
-    for name, (what, *_) in PROGRAMS.items()
 )
 
 

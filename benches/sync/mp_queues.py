@@ -13,7 +13,6 @@ from collections.abc import Callable
 import numpy as np
 
 from benches.harness import peak_memory
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 from dsm_native import mp
@@ -43,11 +42,6 @@ TARGETS = (
     Target("mp_queue_records", "`mp.Queue` of small records / the standard queue", 0.4, 0.15),
     Target("mp_queue_frames_memory", "peak memory with distinct frames / standard", None, None),
     Target("mp_queue_records_memory", "peak memory with those records / standard", None, None),
-)
-PEER = {"peer": "`multiprocessing.Queue`"}
-COMPARISONS = (
-    Comparison("`mp.Queue` of 1080p video frames, per item", "mp_queue_frames", "ours", PEER),
-    Comparison("`mp.Queue` of small records, per item", "mp_queue_records", "ours", PEER),
 )
 
 

@@ -14,7 +14,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import dsm_native
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio, spread
 from benches.harness.targets import Target
 from benches.peers import PeerAbsentError, open_peer
@@ -159,14 +158,6 @@ TARGETS = (
     Target("waiters_redis", "delay of a message, 1,000 idle waiters / Redis pub/sub", 0.5, 0.2),
     Target("waiters_crowded", "delay of a message, 10,000 idle waiters / one waiter", 2.0, 1.2),
     Target("waiters_cpu", "CPU use of 10,000 idle waiters", 2.0, 0.2, "% of a core"),
-)
-COMPARISONS = (
-    Comparison(
-        "A message to one of 1,000 waiting coroutines",
-        "waiters_redis",
-        "ours",
-        {"peer": "Redis pub/sub"},
-    ),
 )
 
 

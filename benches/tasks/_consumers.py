@@ -147,6 +147,12 @@ def write_completed(executor, size: int) -> int:
     return sum(write(done.result()) for done in futures.as_completed(submit_all(executor, size)))
 
 
+@register(EXECUTOR, "as_completed over a retained list, a loop that sleeps")
+def retain_completed(executor, size: int) -> int:
+    pending = submit_all(executor, size)
+    return sum(write(done.result()) for done in futures.as_completed(pending))
+
+
 @register(EXECUTOR, "as_completed, a loop that calls numpy")
 def reduce_completed(executor, size: int) -> int:
     completed = futures.as_completed(submit_all(executor, size))

@@ -20,7 +20,6 @@ from pathlib import Path
 import numpy as np
 
 import dsm_native as dsm
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio, spread
 from benches.harness.targets import Target
 
@@ -164,22 +163,6 @@ TARGETS = (
         "4 workers open a state_dict and read every page: dsm_native / torch.load(mmap=True)",
         None,
         None,
-    ),
-)
-COMPARISONS = (
-    Comparison(
-        "`GridSearchCV`, 120 fits on 40 MB",
-        "seconds_task_grid_search",
-        "dsm",
-        {"peer": "loky"},
-        unit_s=1,
-    ),
-    Comparison(
-        "Four workers read all of a 400 MB `state_dict`",
-        "seconds_task_state_dict_read",
-        "dsm",
-        {"peer": "`torch.load` with mmap"},
-        unit_s=1,
     ),
 )
 

@@ -18,7 +18,6 @@ from functools import partial
 import numpy as np
 
 import dsm_native as dsm
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, interleave, one_round, ratio
 from benches.harness.targets import Target
 from benches.tasks._actors import actor_calls
@@ -238,26 +237,6 @@ TARGETS = (
         None,
         None,
         at_least=True,
-    ),
-)
-COMPARISONS = (
-    Comparison(
-        "Round trip of one task",
-        "ns_per_task_asleep",
-        "dsm",
-        {"plain": "`multiprocessing.Pool`", "pool": "`ProcessPoolExecutor`", "ray": "Ray"},
-    ),
-    Comparison(
-        "Call of an actor",
-        "ns_per_actor_call",
-        "dsm",
-        {"manager": "A `BaseManager` proxy", "ray": "Ray"},
-    ),
-    Comparison(
-        "A chain of dependent tasks, per task",
-        "ns_per_dependent_task",
-        "dsm",
-        {"pool": "`ProcessPoolExecutor`", "ray": "Ray"},
     ),
 )
 

@@ -50,12 +50,16 @@ TARGETS = tuple(
 )
 COMPARISONS = tuple(
     Comparison(
-        f"CPU time for {WORKLOADS[work]}, 2 hosts of {engine}",
+        f"CPU time of {what} on two hosts",
         f"hosts_{work}_{engine.lower()}",
         "ours",
-        {"peer": peer},
+        {"peer": PEERS[work, engine]},
     )
-    for (work, engine), peer in PEERS.items()
+    for work, what, engine in (
+        ("model", "a 50 MB model's calls", "Dask"),
+        ("items", "100,000 tiny items", "Dask"),
+        ("items", "100,000 tiny items", "Ray"),
+    )
 )
 
 

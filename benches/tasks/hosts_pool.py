@@ -9,7 +9,6 @@ import itertools
 import pickle
 from collections.abc import Callable, Iterator
 
-from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 from benches.tasks.hosts import CHUNKS, ENGINES, HOSTS, start_dask, start_ray, time_cpu
@@ -31,15 +30,6 @@ TARGETS = tuple(
         f"CPU time for HostsPool.imap of 100,000 {ITEMS[key[0]]} on 2 hosts / {peer}",
         MUSTS.get(key),
         1.2,
-    )
-    for key, peer in PEERS.items()
-)
-COMPARISONS = tuple(
-    Comparison(
-        f"CPU time for `HostsPool.imap` of 100,000 {ITEMS[key[0]]}, 2 hosts of {key[1]}",
-        ROWS[key],
-        "ours",
-        {"peer": peer},
     )
     for key, peer in PEERS.items()
 )

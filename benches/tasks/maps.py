@@ -229,33 +229,25 @@ TARGETS = (
 POOLS = {
     "standard": "`multiprocessing.Pool`",
     "mpire": "mpire",
-    "inherited": "`multiprocessing.Pool`, data inherited by fork",
+    "inherited": "Data inherited by fork",
 }
 COMPARISONS = (
     Comparison(
-        "`Pool.map` over a million integers", "seconds_map_integers", "pool", POOLS, unit_s=1
-    ),
-    Comparison("Splitting 300,000 lines into words", "seconds_map_words", "pool", POOLS, unit_s=1),
-    Comparison(
-        "2,000 tasks of half a millisecond", "seconds_map_short_tasks", "pool", POOLS, unit_s=1
-    ),
-    Comparison(
-        "A function over 200 groups of a data frame",
+        "`dsm.Pool.map` of 200 groups of a frame",
         "seconds_map_frame_groups",
         "pool",
         POOLS,
         unit_s=1,
     ),
-    Comparison("Eight results of 16 MB", "seconds_map_large_results", "pool", POOLS, unit_s=1),
     Comparison(
-        "A whole script that imports pandas and maps 16 items",
+        "A whole pandas script that maps 16 items",
         "seconds_map_script",
         "pool",
         POOLS,
         unit_s=1,
     ),
     Comparison(
-        "Sums of 16 blocks of a private array of 128 MiB",
+        "`dsm.Pool.map` of 16 blocks of 8 MiB",
         "seconds_map_array_blocks",
         "pool",
         POOLS,

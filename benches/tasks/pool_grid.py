@@ -148,8 +148,6 @@ TARGETS = (
 COMPARISONS = (
     Comparison("`mp.Pool.map` of 10,000 dicts", "mp map: dict", "ours", PEERS, 1),
     Comparison("`mp.Pool.map` of 32 arrays of 1 MB", "mp map: array, 1 MB", "ours", PEERS, 1),
-    Comparison("`mp.Pool.map` of 160 small frames", "mp map: frame, 100 rows", "ours", PEERS, 1),
-    Comparison("400 calls of `mp.Pool.apply_async`", "mp apply_async: float", "ours", PEERS, 1),
 )
 
 

@@ -26,13 +26,14 @@ TARGETS = (
 )
 COMPARISONS = tuple(
     Comparison(
-        f"Resuming a map: {target.what.partition(' / ')[0]}",
+        f"Resumable map: {target.what.partition(' / ')[0]}",
         target.name,
         "ours",
         {"joblib": "`joblib.Memory`"},
         1,
     )
     for target in TARGETS
+    if target.name.endswith("large")
 )
 
 
