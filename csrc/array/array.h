@@ -1,6 +1,6 @@
 /* The layout of an array's segments, and their mapping in this process.
  *
- * Each copy of an array is a separate segment (docs/segment-format.md gives the names), so that the
+ * Each copy of an array is a separate segment (csrc/segment-format.md gives the names), so that the
  * elements are contiguous and can be used in place. Copy 0 is the primary, which all processes read
  * and write. It also holds the tile words and the sessions (array/array_session.h). The other
  * copies are backups. An array with one replica and undo still has a copy 1, the undo image, which

@@ -4,6 +4,10 @@
  * is compared once the array may be written outside sessions (np.asarray), because backups then lag
  * by design. If copies differ, two that agree win; otherwise the primary wins. A lost copy is only
  * reported here. array/array_repair.h repairs it.
+ *
+ * Elements have no checksums and are not scrubbed. A kill corrupts none, and hashing the tiles
+ * after each block would cost more than copying the changes. A hash would also miss the arrays that
+ * are written through np.asarray.
  */
 #ifndef DSM_ARRAY_ARRAY_CHECK_H
 #define DSM_ARRAY_ARRAY_CHECK_H

@@ -11,6 +11,10 @@
  *   I  a semaphore only signals (I-4). No write waits for one or fails because of one
  *
  * Every function may be killed anywhere.
+ *
+ * A named semaphore is the one wakeup that any language can use without linking to this library. It
+ * has no owner, so it cannot guard data. A writer opens it for each block, and so caches nothing
+ * that a kill, a fork or a reused name could invalidate.
  */
 #ifndef DSM_ARRAY_ARRAY_NOTIFIER_H
 #define DSM_ARRAY_ARRAY_NOTIFIER_H

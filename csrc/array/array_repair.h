@@ -16,6 +16,9 @@
  * files and intact copies are second names of the old files, so views of an intact primary stay
  * valid. A process that uses the old number detects the change while it holds its tiles
  * (array_session.h), and remaps the array.
+ *
+ * A repair in place would leave half a copy behind a valid header if its process were killed. A
+ * generation per copy would add a comparison to every write.
  */
 #ifndef DSM_ARRAY_ARRAY_REPAIR_H
 #define DSM_ARRAY_ARRAY_REPAIR_H

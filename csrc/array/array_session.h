@@ -11,6 +11,11 @@
  *   RESTORING    being restored   valid              as for WRITING
  *   PUBLISHING   valid, new       being updated      the copies are updated
  *   DONE         valid            valid              the tiles are released
+ *
+ * Backups equal the primary between blocks, so they serve as the undo image, and a block starts
+ * without saving anything. Readers have sessions because a count could not be repaired after a
+ * reader's death. Locks cover tiles, because a lock per row would slow down large blocks and could
+ * take more memory than the rows.
  */
 #ifndef DSM_ARRAY_ARRAY_SESSION_H
 #define DSM_ARRAY_ARRAY_SESSION_H

@@ -10,6 +10,10 @@
  * Accepts any alignment. Big-endian builds would need to swap each word, and are rejected below.
  * The hash is not cryptographic: a secret seed prevents precomputed collisions, but does not stop
  * an adversary who sees hashes. All functions are pure and safe to call from anywhere.
+ *
+ * XXH3 is fast both for short keys and for megabytes, and its output is specified, unlike Python's
+ * `hash`. A local implementation adds no dependency, and reads shared memory in a way that the
+ * sanitizers accept.
  */
 #ifndef DSM_BASE_HASH_H
 #define DSM_BASE_HASH_H

@@ -7,6 +7,12 @@
  *
  * A locator identifies a word in any segment by segment number (0 for control, 1 + node) and byte
  * offset.
+ *
+ * With one checksum per structure, a change would take two stores, and a kill or a reader between
+ * them would find the structure invalid. About one corrupt word in a million passes the long check,
+ * and one in 256 the short one, so verified values are still bounds-checked. The short check also
+ * misses about one single flipped bit in 540. A salted CRC-8 would miss none, but is not worth a
+ * new layout by itself.
  */
 #ifndef DSM_BASE_WORD_H
 #define DSM_BASE_WORD_H

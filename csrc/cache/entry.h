@@ -4,6 +4,11 @@
  *
  * Checksums, replicas, moves, repairs and checkpoints treat all of it as the object's value, so an
  * entry changes atomically. The trailer shows whether the entry has expired without decoding it.
+ *
+ * The dirty flag is here because a second object could not change in the same intent. Holders
+ * replace a lock per key: the entry's version is a holder's right to finish, so an overtaken call
+ * stores nothing, and a dead one needs no cleanup. Times use the monotonic clock minus a shift, so
+ * setting the wall clock expires nothing.
  */
 #ifndef DSM_CACHE_ENTRY_H
 #define DSM_CACHE_ENTRY_H

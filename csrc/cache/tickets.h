@@ -17,6 +17,11 @@
  *      Any other process that meets a reserved ticket revokes the reservation and may free it.
  *   I  `due`, `usage`, `paused_until` and the sweep words are hints, stored without a lock.
  *   I  Ticket numbers are input (I-10). A number out of range means the spare ticket 0.
+ *
+ * The queues cover the whole cache, because most stripes of a small one are empty, and a victim
+ * from the put's own stripe would be random. LRU would make every hit take a lock. A fixed share
+ * loses many hits when the working set moves. Lock-free queues would let the total drift after
+ * kills.
  */
 #ifndef DSM_CACHE_TICKETS_H
 #define DSM_CACHE_TICKETS_H

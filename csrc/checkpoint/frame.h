@@ -1,4 +1,4 @@
-/* Frames: the independently verifiable units of a checkpoint file (docs/checkpoint-format.md).
+/* Frames: the independently verifiable units of a checkpoint file (docs/formats.md).
  *
  * A file is a sequence of frames. Each has a 64-byte header and a payload padded to a multiple
  * of 64. The header repeats the file's random number and the frame's position, and its checksum
@@ -58,7 +58,7 @@ typedef struct dsm_record {
 } dsm_record;
 _Static_assert(sizeof(dsm_record) == 24, "no padding enters a file");
 
-/* One object of a stripe in a LIVE frame. */
+/* One object of a stripe in a LIVE frame. The objects of one commit may share their version. */
 typedef struct dsm_mark {
   uint64_t version, key_hash;
 } dsm_mark;

@@ -18,6 +18,9 @@
  *      memory for long
  *   I  a writer that cannot save invalidates the checkpoint and continues. A checkpoint never makes
  *      a writer wait or fail
+ *
+ * Small objects are copied, because retaining their extents would add a word, a release and a
+ * repair to every path that frees memory. A copy costs less than the put itself.
  */
 #ifndef DSM_CHECKPOINT_SNAPSHOT_POINT_H
 #define DSM_CHECKPOINT_SNAPSHOT_POINT_H

@@ -14,6 +14,12 @@
  *
  * Such a member returns in the next epoch. Once every member has left the old epoch, all restart
  * without votes from the published cuts. Only the driver's thread may call these functions.
+ *
+ * Deciding a cut twice has no effect, so retries need no client sessions. Members are replica
+ * slots, which pass from node to node with their journals, so no protocol changes its membership.
+ * An epoch restarts all members, because that serves every protocol, including custom ones.
+ * Timeouts use the links' configured round trip, because a stopped member's late replies would
+ * lengthen a measured one.
  */
 #ifndef DSM_CONSENSUS_MEMBER_H
 #define DSM_CONSENSUS_MEMBER_H

@@ -9,7 +9,7 @@
 #include "user.h"
 
 /* Every release has these words at these offsets, so that it can list and stop the clusters of any
- * other (docs/segment-format.md). */
+ * other (csrc/segment-format.md). */
 _Static_assert(offsetof(dsm_control_shm, layout_version) == 8, "fixed in all layouts");
 _Static_assert(offsetof(dsm_control_shm, config.cluster_id) == 16, "fixed in all layouts");
 _Static_assert(offsetof(dsm_node_shm, config.cluster_id) == 16, "fixed in all layouts");

@@ -14,6 +14,10 @@
  *
  * A dsm_log is an intent under construction. Reads through it see its pending stores. It fails at
  * the first corrupt word: later reads return 0, and dsm_log_commit returns DSM_CORRUPT.
+ *
+ * One replay function serves every kind of change, and needs no record of its progress. An undo log
+ * would have to save the old words first. A journal for all stripes would make all writers contend
+ * for one cache line.
  */
 #ifndef DSM_MEM_INTENT_H
 #define DSM_MEM_INTENT_H

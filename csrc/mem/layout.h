@@ -1,4 +1,4 @@
-/* The segment format. docs/segment-format.md presents it as tables.
+/* The segment format. csrc/segment-format.md presents it as tables.
  *
  * A cluster has one control segment (identity, participants, regions, routes, locks, intents, pins)
  * and one segment per node (the head of a copy of each stripe, the page map, the pages). The

@@ -8,6 +8,11 @@
  * dsm_lock_repaired clears it. A repair that cannot finish now, because a stopped process holds
  * another lock that it needs, is thus left to the next holder. A failed repair quarantines the data
  * that the lock protects. The thread that took a lock must release it.
+ *
+ * They are robust pthread mutexes, because the kernel then reports a holder's death, even in the
+ * instant between acquiring and recording the lock. A smaller futex word would need a live watcher.
+ * In return, a mutex has no checksum, so a bit that flips while it is held may hang or crash the
+ * holder. Safety never depends on the field `owner`.
  */
 #ifndef DSM_MEM_LOCK_H
 #define DSM_MEM_LOCK_H

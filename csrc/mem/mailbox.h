@@ -20,6 +20,10 @@
  *   append, publish      producer      no       nothing is visible before the publish
  *   next, consume        consumer      no       the record is read again (never at the sender)
  *   ring, wait           any process   ≤ 50 ms  the sleeper polls after that time
+ *
+ * A pipe would cost two system calls and two context switches per message. One queue for all nodes
+ * would need a lock, and a second implementation of placement, retries and cancellation. A wakeup
+ * is a futex word, which needs no name or cleanup, and shows whether a thread is asleep.
  */
 #ifndef DSM_MEM_MAILBOX_H
 #define DSM_MEM_MAILBOX_H

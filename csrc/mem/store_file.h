@@ -13,6 +13,12 @@
  *   I  the node's segment is never replaced, and no node is added
  *
  * A kill leaves no state here. If it ends the last holder, the control segment is stale.
+ *
+ * A default container has 64 MiB of /dev/shm, whereas the standard manager can use all memory. A
+ * control segment with a name leaves the rules for lifetimes and sweeping as they are. A new
+ * process opens the file through /proc, or else receives it from the guard, because /proc denies
+ * access to a process with another group or fewer capabilities. Queues have narrow slots here, or
+ * queued integers would take several times the memory of their Python objects.
  */
 #ifndef DSM_MEM_STORE_FILE_H
 #define DSM_MEM_STORE_FILE_H

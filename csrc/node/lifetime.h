@@ -21,6 +21,11 @@
  *
  * Any process may be killed anywhere. Its file lock is released, and each value that it was
  * recording is either valid or not recorded.
+ *
+ * A killed process would not decrement a count of participants. A separate lock file would race
+ * with its own removal, and a daemon would be one more program to start and protect. The segment is
+ * locked before it gets its name, so a newcomer can distinguish a killed creator's remains from a
+ * cluster under construction.
  */
 #ifndef DSM_NODE_LIFETIME_H
 #define DSM_NODE_LIFETIME_H

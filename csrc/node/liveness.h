@@ -11,6 +11,11 @@
  *   I  the verdict that an incarnation has failed is final
  *
  * Private to one service thread.
+ *
+ * Leases would need renewal on the hot path, and an expired one does not stop a process from
+ * resuming in its critical section. Probes would fail while a healthy node holds the GIL. A single
+ * observer would need an observer, and the kernel settles what a vote would. Phi accrual is
+ * optional, because heartbeats in memory have no jitter to learn.
  */
 #ifndef DSM_NODE_LIVENESS_H
 #define DSM_NODE_LIVENESS_H

@@ -15,6 +15,10 @@
  * All progress is in the routes and the node table, so a restarted rebuild resumes. It holds the
  * lock of the rebalance journal to exclude rebalancing. Only the coordinator runs it, in one
  * thread.
+ *
+ * Everything moves twice, so that reads and writes continue and no stripe loses an intact replica.
+ * Filling the new file under unchanged routes would have to distinguish the readers and stopped
+ * writers of the old mapping from those of the new one.
  */
 #ifndef DSM_NODE_REBUILD_H
 #define DSM_NODE_REBUILD_H

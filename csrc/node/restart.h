@@ -1,4 +1,4 @@
-/* The rule for restarting a worker, an actor or a keeper (decision 016), as a pure function.
+/* The rule for restarting a worker, an actor or a keeper, as a pure function.
  *
  * A start has failed if its process exits before it is ready. Only consecutive failed starts cause
  * a pause, so a process that was ready is replaced at once, any number of times.

@@ -15,6 +15,9 @@
  * Only the service thread calls these functions, with two exceptions. Any thread may call
  * dsm_spawner_set. dsm_spawner_begin is for processes without a service thread, one thread at a
  * time.
+ *
+ * The first node is started as a grandchild, without an exit signal. A server that waits for its
+ * own children or handles SIGCHLD thus never sees it.
  */
 #ifndef DSM_NODE_SPAWNER_H
 #define DSM_NODE_SPAWNER_H

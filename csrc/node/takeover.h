@@ -12,6 +12,9 @@
  *
  * May be killed anywhere, because each step is a repair that other processes also perform. Waits at
  * most call->wait_ms for a stripe.
+ *
+ * A kill leaves the memory intact. It is verified all the same, because the process may have died
+ * of its destruction, and corruption in unread data would go unnoticed.
  */
 #ifndef DSM_NODE_TAKEOVER_H
 #define DSM_NODE_TAKEOVER_H

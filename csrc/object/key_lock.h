@@ -18,6 +18,9 @@
  *
  * The caller decides whether a holder is dead, and then takes the lock over. If no caller does,
  * dsm_key_locks_sweep may finally remove a record that is an object (mem/dead_holders.h).
+ *
+ * A fixed table alone would limit the number of held locks, and locking by hash would let unrelated
+ * keys deadlock.
  */
 #ifndef DSM_OBJECT_KEY_LOCK_H
 #define DSM_OBJECT_KEY_LOCK_H

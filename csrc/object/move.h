@@ -20,6 +20,10 @@
  *      used
  *
  * One thread per dsm_move. The stripe's lock serializes the steps of different processes.
+ *
+ * Writing to the old and the new node during a move would cost every put a branch and a longer
+ * intent. A log of the changes would be one more structure to repair. Neither is needed, because
+ * the objects that changed during a pass are those with a higher version.
  */
 #ifndef DSM_OBJECT_MOVE_H
 #define DSM_OBJECT_MOVE_H

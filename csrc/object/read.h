@@ -16,6 +16,11 @@
  *   dsm_read_begin, again  any thread  no      leaves nothing; during a repair, see repair.h
  *   dsm_read_copy          any thread  no      leaves nothing
  *   dsm_read_pin           any thread  no      leaves a pin until the participant is retired
+ *
+ * A version per object or slot would be in memory that can be reused during the read. One
+ * generation covers the table, the slot and the value, and also validates a miss. In return, a
+ * change of one key restarts the reads of its whole stripe. That would be frequent for long copies,
+ * so those are pinned instead.
  */
 #ifndef DSM_OBJECT_READ_H
 #define DSM_OBJECT_READ_H

@@ -16,6 +16,9 @@
  *
  * The functions are pure, and the caller provides scratch memory. A plan depends on the current
  * placement, so the coordinator computes it once and stores it.
+ *
+ * Without the bounds, a ring with 160 points per node moves up to a quarter more or less than a
+ * node's share.
  */
 #ifndef DSM_PROTO_PLACEMENT_H
 #define DSM_PROTO_PLACEMENT_H

@@ -14,6 +14,10 @@
  *   I  an intact object is not counted as lost because its table cannot grow. It stays an *orphan*
  *      until there is memory or the stripe moves. Only that move may lock the stripe meanwhile, so
  *      no change can mistake the key for absent
+ *
+ * Quarantining the stripe until check() would turn one flipped bit into an outage. A loss is never
+ * hidden, because that would be a wrong answer. Taking an older value from a checkpoint is a
+ * decision about the program's data, so the caller must request it.
  */
 #ifndef DSM_REPAIR_REPAIR_H
 #define DSM_REPAIR_REPAIR_H

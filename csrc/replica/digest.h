@@ -15,6 +15,9 @@
  *   I  the cells cover the keys of all blocks but the last `missing`
  *   I  `changing` is set while an object and the cells may disagree. A holder of the lock that
  *      finds it set discards the cells. So a kill anywhere costs a rebuild and nothing else
+ *
+ * A Merkle tree would find only ranges of keys. Listing those takes a scan of the region or a
+ * second index, because a key has another stripe in each replica.
  */
 #ifndef DSM_REPLICA_DIGEST_H
 #define DSM_REPLICA_DIGEST_H

@@ -18,6 +18,11 @@
  *   I  a replica's lock covers its data, digest and positions, and the tail of its own log.
  *      Lock order: replica, ordered log, stripe, arena. A second replica is only taken with a wait
  *      of milliseconds, and failing to get it is harmless (tombstones.h, digest.h)
+ *
+ * A log cannot change in a stripe's intent. All stripes share its tail, but their intents are
+ * repaired separately, so one kill could lose acknowledged writes. Readers resolve concurrent
+ * values, because user code in an applier could stop all replicas, and replicas that store only the
+ * winner do not converge.
  */
 #ifndef DSM_REPLICA_GROUP_H
 #define DSM_REPLICA_GROUP_H

@@ -21,6 +21,9 @@
  * dsm_request_wait      at most wait_ms         the request continues
  * dsm_request_withdraw  the ordered log's lock  the request is withdrawn or continues
  * dsm_requests_advance  the ordered log's lock  the next caller continues
+ *
+ * On disturbed links, a replica follows the ordered log only as far as its member knows. A side
+ * that is cut off would otherwise learn through memory what no link has delivered.
  */
 #ifndef DSM_REPLICA_REQUEST_H
 #define DSM_REPLICA_REQUEST_H

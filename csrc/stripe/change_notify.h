@@ -13,6 +13,9 @@
  *   dsm_change_notify_arm   any thread  no               leaves the flag: one spurious notification
  *   dsm_change_notify_wait  any thread  at most wait_us  leaves nothing
  *   dsm_change_notify       any thread  no               waiters check again after a time slice
+ *
+ * A waiter that sets its flag at the instant of an unlock may also be missed for one slice. Closing
+ * that gap would need a fence in every put.
  */
 #ifndef DSM_STRIPE_CHANGE_NOTIFY_H
 #define DSM_STRIPE_CHANGE_NOTIFY_H

@@ -5,6 +5,10 @@
  * normally takes one service time slice plus the time to read the value. Until then, a get does not
  * detect corruption of the value's bytes. The header and key are always covered. check() fills in
  * any missing checksum that it finds.
+ *
+ * Hashing a large value takes about as long as copying it, and the stripe would be locked
+ * meanwhile. Safety under kills does not depend on the checksum, because a value is complete before
+ * its intent is armed.
  */
 #ifndef DSM_STRIPE_FILL_CHECKSUM_H
 #define DSM_STRIPE_FILL_CHECKSUM_H

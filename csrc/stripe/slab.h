@@ -19,6 +19,11 @@
  *
  * All functions need the stripe's lock. After dsm_slab_take or dsm_slab_free, the caller calls
  * dsm_slab_finish before it commits.
+ *
+ * Memory belongs to a stripe, so that a change needs no other lock. Most stripes hold a few dozen
+ * objects. Size classes would leave each a partly filled page per class, and larger pages would
+ * waste more. A bitmap of one word changes by one store, so wide slabs scale the unit instead. In
+ * return, free space in a slab serves only its own stripe.
  */
 #ifndef DSM_STRIPE_SLAB_H
 #define DSM_STRIPE_SLAB_H

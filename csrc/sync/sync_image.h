@@ -1,5 +1,5 @@
 /* An image: a private copy of the counters, atomic arrays and queues that hold data, in the form in
- * which checkpoints store it (docs/checkpoint-format.md).
+ * which checkpoints store it (docs/formats.md).
  *
  * A queue's item never changes and is identified by its position. Each capture therefore replaces
  * the three tables, but only appends the items beyond each queue's cursor. A checkpoint captures

@@ -11,6 +11,9 @@
  *
  * If a thread exits while it holds the lock and its process lives on, the lock stays held, as with
  * threading.Lock.
+ *
+ * It is not a robust pthread mutex, because it must allow a release by another thread, report its
+ * holder, and be recoverable by any process.
  */
 #ifndef DSM_SYNC_SYNC_LOCK_H
 #define DSM_SYNC_SYNC_LOCK_H

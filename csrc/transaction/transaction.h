@@ -19,6 +19,10 @@
  * one key of a commit before another.
  *
  * A read-only transaction claims no record, and runs only steps 2, 3 and 8.
+ *
+ * The words are in the record's log, because a few keys would fill a stripe's intent. Replaying a
+ * log of puts would need memory after the decision (I-9). With two-phase locking, a stopped reader
+ * would block writers (I-5).
  */
 #ifndef DSM_TRANSACTION_TRANSACTION_H
 #define DSM_TRANSACTION_TRANSACTION_H

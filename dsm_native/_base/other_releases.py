@@ -1,7 +1,7 @@
 """Finds and stops clusters that this release cannot attach to.
 
 Such a cluster has another segment layout, or its control segment has lost its name. This module
-relies only on what every release has in common (docs/segment-format.md): the names of the
+relies only on what every release has in common (csrc/segment-format.md): the names of the
 segments, the fixed words of the control header, and the command line of a node.
 """
 

@@ -1,5 +1,33 @@
-# What replaces the GIL in a free-threaded build (docs/decisions/040-free-threading.md). With the
-# GIL, each of these compiles to the plain operation or to nothing.
+# What replaces the GIL in a free-threaded build. With the GIL, each of these compiles to the plain
+# operation or to nothing. docs/internals.md explains the three rules, which cover this state:
+#
+# 1. No lock
+#    - Per thread: hit and miss counts, and idle picklers.
+#    - Atomic words: serial numbers, and a channel's position.
+#    - The cache of names, which holds only immortal strings.
+#    - The caches of dtypes, array headers and enum keys, and lookups in a process-local cache. Each
+#      access is one operation of a dict or list that returns its own reference.
+# 2. Replaced while all threads are stopped
+#    - A handle's mappings. Before `close` unmaps them, it outwaits the threads that were stopped in
+#      a wait for an object's lock. Calls that block hold a reference.
+#    - An array's mapping, a ring's points, and the cluster of a metric or a memoized function.
+#    - The identity of a forked child. One thread joins, and the others wait in the handle's
+#      section. inherited_locks.pxi handles the object locks that the child inherits.
+# 3. In a critical section
+#    - The containers in the value of a put (record_borrowing.pxi).
+#    - In their owner's section: open records of primitives, lines of waiters, readers of events, a
+#      session's clock, a ring's weights, changes of a process-local cache, and fields that are set
+#      on first use.
+#    - Under the task lock (task_lock.pyx): the submitter's tasks, queues, mailboxes, maps and
+#      stored arguments, and a node's reads of its mailboxes. Replies use the endpoint's section.
+#      Pickling and tasks run outside both.
+#
+# Transactions, listings, listeners, checkpoint buffers and simulations belong to one thread each.
+# The C core treats the threads of one process like other processes.
+#
+# In Python, `list(x)` is atomic for an exact list, dict or set, but a deque needs `x.copy()`. An
+# object that another thread has dropped lives until its creator runs bytecode, so a compiled loop
+# that hands out objects calls an empty Python function in each round (call_owner.pxi).
 from cpython.ref cimport PyObject
 from libc.stdint cimport uint64_t
 

@@ -14,7 +14,7 @@ from dsm_native._base.cgroups import cpu_quota
 from dsm_native._cluster.cluster import visit
 
 SMALL = "nodes=2, stripes=64"
-STATE_OFFSET = 184  # docs/segment-format.md, which a test compares with the code
+STATE_OFFSET = 184  # csrc/segment-format.md, which a test compares with the code
 
 
 @pytest.mark.parametrize(

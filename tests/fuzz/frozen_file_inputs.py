@@ -57,7 +57,7 @@ def join_input(nodes, stream, manifest):
 
 
 def build_file(data, version=1):
-    """Add valid checksums, as docs/frozen-format.md defines them. Both images claim to be plain."""
+    """Add valid checksums, as docs/formats.md defines them. Both images claim to be plain."""
     first, second = struct.unpack_from("<HH", data.ljust(4, b"\0"))
     nodes, stream, last = data[4:][:first], data[4 + first :][:second], data[4 + first + second :]
     body = seal(nodes, flags=PLAIN) + stream

@@ -34,7 +34,7 @@ def list_samples():
 
 
 def seal(data, version=1, flags=0):
-    """Add valid checksums, as docs/frozen-format.md defines them."""
+    """Add valid checksums, as docs/formats.md defines them."""
     data = data.ljust(16, b"\0")
     header = struct.pack("<8sQQ16sQ8x", b"DSMFROZE", version, len(data) + 48, data, flags)
     body = header + struct.pack("<Q", xxhash.xxh3_64_intdigest(header)) + data[16:]

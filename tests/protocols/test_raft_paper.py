@@ -1,6 +1,7 @@
 """Raft, section by section of the paper (Ongaro and Ousterhout 2014, extended version).
 
-The list of cases is the one that etcd's raft derives from the paper; nodes count from 0 here.
+etcd's raft_paper_test.go derives 26 cases from the paper. Each test names those that it covers.
+Nodes count from 0 here.
 """
 
 from __future__ import annotations
@@ -26,12 +27,15 @@ def in_role(role):
 
 @pytest.mark.parametrize("role", ["follower", "candidate", "leader"])
 def test_5_1_a_newer_term_is_adopted_and_makes_a_follower(role):
+    # etcd: FollowerUpdateTermFromMessage, CandidateUpdateTermFromMessage,
+    # LeaderUpdateTermFromMessage
     node = in_role(role)
     node.step("append", 1, 2)
     assert (node.raft.term, node.raft.role, node.raft.leader) == (2, "follower", 1)
 
 
 def test_5_1_a_message_of_an_older_term_changes_nothing():
+    # etcd: RejectStaleTermMessage
     node = Stepper(term=2)
     node.step("append", 1, 1, entries=log_of(1))
     assert node.raft.last_index == 0
@@ -40,10 +44,12 @@ def test_5_1_a_message_of_an_older_term_changes_nothing():
 
 
 def test_5_2_servers_start_as_followers():
+    # etcd: StartAsFollower
     assert Stepper().raft.role == "follower"
 
 
 def test_5_2_a_leader_sends_heartbeats_to_all():
+    # etcd: LeaderBcastBeat
     node = in_role("leader")
     node.propose(*[b"x"] * 10)
     node.take_sent()
@@ -57,6 +63,7 @@ def test_5_2_a_leader_sends_heartbeats_to_all():
 
 @pytest.mark.parametrize("role", ["follower", "candidate"])
 def test_5_2_silence_starts_an_election(role):
+    # etcd: FollowerStartElection, CandidateStartNewElection
     node = in_role(role)
     while node.raft.term == 1:
         node.run(1)
@@ -88,6 +95,7 @@ def test_5_2_silence_starts_an_election(role):
     ],
 )
 def test_5_2_one_round_of_votes_wins_loses_or_leaves_it_open(size, votes, role):
+    # etcd: LeaderElectionInOneRoundRPC
     node = Stepper(voters=range(size))
     node.campaign()
     for voter, granted in votes.items():
@@ -100,6 +108,7 @@ def test_5_2_one_round_of_votes_wins_loses_or_leaves_it_open(size, votes, role):
     [(None, 1, False), (None, 2, False), (1, 1, False), (2, 2, False), (1, 2, True), (2, 1, True)],
 )
 def test_5_2_one_vote_per_term_first_come_first_served(voted_for, asked_by, refused):
+    # etcd: FollowerVote
     node = Stepper(term=1, vote=voted_for)
     node.step("vote", asked_by, 1)
     (reply,) = node.take_sent()
@@ -117,6 +126,7 @@ def test_5_2_a_vote_leaves_only_once_it_is_durable():
 
 @pytest.mark.parametrize("term", [1, 2])
 def test_5_2_a_candidate_yields_to_a_leader_of_its_term_or_a_newer_one(term):
+    # etcd: CandidateFallback
     node = in_role("candidate")
     node.step("append", 1, term)
     assert (node.raft.role, node.raft.term) == ("follower", term)
@@ -124,6 +134,7 @@ def test_5_2_a_candidate_yields_to_a_leader_of_its_term_or_a_newer_one(term):
 
 @pytest.mark.parametrize("role", ["follower", "candidate"])
 def test_5_2_timeouts_are_spread_over_the_whole_interval(role):
+    # etcd: FollowerElectionTimeoutRandomized, CandidateElectionTimeoutRandomized
     node = Stepper(seed=3)
     seen = set()
     for _ in range(50 * ELECTION):
@@ -141,6 +152,7 @@ def test_5_2_timeouts_are_spread_over_the_whole_interval(role):
 
 @pytest.mark.parametrize("role", ["follower", "candidate"])
 def test_5_2_most_often_a_single_server_times_out(role):
+    # etcd: FollowersElectionTimeoutNonconflict, CandidatesElectionTimeoutNonconflict
     nodes = [Stepper(i, range(5), seed=11) for i in range(5)]
     conflicts = 0
     for _ in range(1000):
@@ -160,6 +172,7 @@ def test_5_2_most_often_a_single_server_times_out(role):
 
 
 def test_5_3_a_proposal_is_appended_and_sent_with_its_predecessor():
+    # etcd: LeaderStartReplication
     node = Stepper()
     node.lead()
     node.commit_first()
@@ -186,6 +199,7 @@ def leader_with_a_proposal(size=3):
 
 
 def test_5_3_entry_on_a_majority_is_committed_applied_and_announced():
+    # etcd: LeaderCommitEntry
     node, last, appends = leader_with_a_proposal()
     for message in appends:
         node.receive(accept(message))
@@ -210,6 +224,7 @@ def test_5_3_entry_on_a_majority_is_committed_applied_and_announced():
     ],
 )
 def test_5_3_an_entry_is_committed_once_a_majority_replicated_it(size, acceptors, committed):
+    # etcd: LeaderAcknowledgeCommit
     node, last, appends = leader_with_a_proposal(size)
     for message in appends:
         if message.target in acceptors:
@@ -219,6 +234,7 @@ def test_5_3_an_entry_is_committed_once_a_majority_replicated_it(size, acceptors
 
 @pytest.mark.parametrize("terms", [(), (2,), (1, 2), (1,)])
 def test_5_3_committing_commits_everything_before(terms):
+    # etcd: LeaderCommitPrecedingEntries
     node = Stepper(entries=log_of(*terms), term=2)
     node.lead()
     node.propose(b"some data")
@@ -235,6 +251,7 @@ def test_5_3_committing_commits_everything_before(terms):
     [([b"a"], 1), ([b"a", b"b"], 2), ([b"b", b"a"], 2), ([b"a", b"b"], 1)],
 )
 def test_5_3_a_follower_applies_what_it_learns_is_committed(payloads, commit):
+    # etcd: FollowerCommitEntry
     node = in_role("follower")
     entries = [RaftEntry(i, 1, "command", p) for i, p in enumerate(payloads, 1)]
     node.step("append", 1, 1, entries=entries, commit=commit)
@@ -253,6 +270,7 @@ def test_5_3_a_follower_applies_what_it_learns_is_committed(payloads, commit):
     ],
 )
 def test_5_3_the_consistency_check_of_an_append(log_term, index, answered, refusal):
+    # etcd: FollowerCheckMsgApp
     node = Stepper(entries=log_of(1, 2), commit=1)
     node.follow(1, 3)
     node.step("append", 1, 3, index=index, log_term=log_term)
@@ -272,6 +290,7 @@ def test_5_3_the_consistency_check_of_an_append(log_term, index, answered, refus
     ],
 )
 def test_5_3_only_conflicting_entries_are_deleted(index, log_term, sent, log, written):
+    # etcd: FollowerAppendEntries
     node = Stepper(entries=log_of(1, 2))
     node.follow(1, 4)
     entries = log_of(*sent, first=index + 1)
@@ -293,6 +312,7 @@ FIGURE_7 = {
 
 @pytest.mark.parametrize("name", FIGURE_7)
 def test_5_3_figure_7_a_leader_brings_every_log_into_line(name):
+    # etcd: LeaderSyncFollowerLog
     log = (1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     leader = Stepper(0, entries=log_of(*log), term=8, commit=len(log))
     follower = Stepper(1, entries=log_of(*FIGURE_7[name]), term=7)
@@ -305,6 +325,7 @@ def test_5_3_figure_7_a_leader_brings_every_log_into_line(name):
 
 @pytest.mark.parametrize(("terms", "term"), [((1,), 2), ((1, 2), 3)])
 def test_5_4_1_vote_request_describes_the_candidates_log(terms, term):
+    # etcd: VoteRequest
     node = Stepper()
     node.step("append", 1, term - 1, entries=log_of(*terms))
     node.take_sent()
@@ -329,6 +350,7 @@ def test_5_4_1_vote_request_describes_the_candidates_log(terms, term):
     ],
 )
 def test_5_4_1_no_vote_for_a_log_that_is_behind(terms, log_term, index, refused):
+    # etcd: Voter
     node = Stepper(voters=(0, 1), entries=log_of(*terms))
     node.step("vote", 1, 3, log_term=log_term, index=index)
     (reply,) = node.take_sent()
@@ -338,6 +360,7 @@ def test_5_4_1_no_vote_for_a_log_that_is_behind(terms, log_term, index, refused)
 
 @pytest.mark.parametrize(("acknowledged", "commit"), [(1, 0), (2, 0), (3, 3)])
 def test_5_4_2_older_terms_are_not_committed_by_counting(acknowledged, commit):
+    # etcd: LeaderOnlyCommitsLogFromCurrentTerm
     node = Stepper(voters=(0, 1), entries=log_of(1, 2), term=2)
     node.lead()
     node.propose(b"")

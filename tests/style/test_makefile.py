@@ -15,7 +15,7 @@ def test_help_or_the_guide_or_ci_names_every_target():
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     listed = set(re.findall(r"^make (\S+) +\w+ \w+", output, re.M))
     assert {"build", "test"} < listed < targets
-    text = "".join((ROOT / path).read_text() for path in ("docs/development.md", ".ci/run"))
+    text = "".join((ROOT / path).read_text() for path in ("docs/internals.md", ".ci/run"))
     commands = " ".join(re.findall(r"\bmake ([\w -]+)", text))
     assert targets - listed - set(commands.split()) == set()
 

@@ -1,6 +1,6 @@
 # cython: auto_pickle=False
 # Frozen containers. An *image* is one immutable block of bytes that holds a value with all of its
-# parts (docs/frozen-format.md). A view refers to one container in an image.
+# parts (docs/formats.md). A view refers to one container in an image.
 #
 #   image.pxi    the header, the checksums, and checked access to rows and strings
 #   fetching.pxi reads from the disk without readahead

@@ -1,5 +1,5 @@
 # Encodes keys and values as bytes. The tags are part of the segment format
-# (docs/segment-format.md), and the bytes of a key never change, because its hash places it.
+# (docs/formats.md), and the bytes of a key never change, because its hash places it.
 #
 # Keys: a str is UTF-8, an int is little-endian two's complement, and a tuple is a sequence of
 # (kind, length, bytes) items. The kind is hashed with the bytes, so 1, "1" and b"1" are three keys.

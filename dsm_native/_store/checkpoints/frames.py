@@ -1,4 +1,4 @@
-"""Writes and reads the frames of a checkpoint. docs/checkpoint-format.md defines their contents.
+"""Writes and reads the frames of a checkpoint. docs/formats.md defines their contents.
 
 The writer collects frames in buffers. For files in a checkpoint directory, a thread writes one
 buffer while the next is filled, and all but the last consist of complete disk blocks. The reader

@@ -1,4 +1,4 @@
-"""Reads frozen files (docs/frozen-format.md). file_writer.py writes them.
+"""Reads frozen files (docs/formats.md). file_writer.py writes them.
 
 A file is complete before it gets its name, and never changes afterward. Opening one reads its
 header and its manifest, and maps the rest. Every program that opens a file imports this module, so

@@ -1,6 +1,6 @@
 """The pickle of a frozen file's value, if that is not a frozen container itself.
 
-Its views and arrays are persistent IDs (docs/frozen-format.md), so that they stay in the file, and
+Its views and arrays are persistent IDs (docs/formats.md), so that they stay in the file, and
 so that the pickle of plain data names nothing of numpy.
 """
 

@@ -1,4 +1,4 @@
-"""Writes a value in the format of frozen files (docs/frozen-format.md)."""
+"""Writes a value in the format of frozen files (docs/formats.md)."""
 
 from __future__ import annotations
 

@@ -128,7 +128,7 @@ def test_nodes_report_a_corrupt_control_segment(part):
         if part in ranges:
             start, end = ranges[part]
         else:
-            routes = 172_032  # docs/segment-format.md: behind header and participants
+            routes = 172_032  # csrc/segment-format.md: behind header and participants
             record = control.bytes.find(b"default", routes) - 20  # the offset of a region's name
             start, end = (record, record + 256) if part == "regions" else (routes, routes + 16 * 8)
         before = control.bytes[start:end]

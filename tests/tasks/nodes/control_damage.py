@@ -2,7 +2,7 @@
 
     python control_damage.py [AREA ...]
 
-The script covers the given areas, or all in docs/segment-format.md, with a live and a killed owner.
+The script covers the given areas, or all in csrc/segment-format.md, with a live and a killed owner.
 The area "file" is the entire file. It prints typed errors and violations: a process that exits or
 hangs, or a wrong value. A truncated file kills the processes that access it,
 so only a newly attaching process counts in that case.
@@ -34,7 +34,7 @@ STRIPES, SEGMENT_BYTES = 64, 16 << 20
 
 def areas() -> dict[str, tuple[int, int]]:
     """Return the start and end of each area in a cluster of control_probe.py, from the headers."""
-    text = (ROOT / "docs/segment-format.md").read_text()
+    text = (ROOT / "csrc/segment-format.md").read_text()
     names = re.findall(r"\| [\d,]+ \| `(\w+)` \|$", text, re.MULTILINE)
     names = names[: names.index("control_bytes") + 1]
     return between(["header", *names], measured(names))

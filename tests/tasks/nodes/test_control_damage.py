@@ -1,6 +1,6 @@
 """An owner, a client and a new process survive corruption of each control segment area.
 
-`make crash` covers all areas (docs/segment-format.md) with `control_damage.py`. These tests cover
+`make crash` covers all areas (csrc/segment-format.md) with `control_damage.py`. These tests cover
 the areas that have caused failures, and a varying sample of the others.
 """
 
