@@ -69,7 +69,7 @@ void dsm__cluster_free(dsm_cluster *cluster) {
   free(cluster);
 }
 
-/* Removes a handover file that no successor has read (dsm_native/_tasks/nodes/releases.py). If the file is
+/* Removes a handover file that no successor has read (nodes/releases.py). If the file is
  * that of a later cluster of this name, its node writes it again. */
 static void unlink_handover(const dsm_space *space, uint32_t node) {
   static const char suffix[] = "-next";

@@ -15,7 +15,7 @@
  *   I  a process that leaves because its settings were refused withdraws first. If all processes
  *      since the cluster was resumed have withdrawn, the end time from before applies again
  *   I  the core cannot save, so it never ends an ownerless cluster that has a checkpoint schedule
- *      or may be held by its data. It only records the end time, and dsm_native/_native/lifetime/rules.py
+ *      or may be held by its data. It only records the end time, and lifetime/rules.py
  *      decides. A cluster that may be held also outlives a killed owner
  *   I  if a value cannot be read or queried, the choice that preserves the data is assumed
  *

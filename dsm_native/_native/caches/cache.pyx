@@ -1,7 +1,7 @@
 # The native base class of a cache: hits, puts, counters and uncontended loads (csrc/cache/).
 #
 # A case that needs waiting, a backing store or a decision about holders is passed to the Python
-# subclass (dsm_native/_store/cache/), which builds it from the primitives whose names start with "_".
+# subclass (_store/cache/), which builds it from the primitives whose names start with "_".
 #
 # Cython cannot split a class over files, so each included file adds one class to a chain of bases.
 cimport cython

@@ -432,7 +432,7 @@ def has_guard(Handle handle, uint32_t lock):
 
 
 def start_guard(Handle handle, uint32_t lock, command, environment):
-    """Start a guard (dsm_native/_tasks/nodes/guard.py) as a detached process, if the lock is free."""
+    """Start a guard (nodes/guard.py) as a detached process, if the lock is free."""
     cdef Call call = Call(handle)
     cdef const char **words = list_of(command)
     cdef const char **settings = NULL

@@ -1,7 +1,7 @@
 # Part of frozen.pyx: measures and writes the containers of `freeze(attributes=True)`.
 #
 # They become the items of one root list, their *owner*. The view of such an item is pickled as its
-# owner and its index, so one pickle holds the image once. `_values/frozen/attributes.py` selects them.
+# owner and its index, so one pickle holds the image once. `frozen/attributes.py` selects them.
 
 cdef enum:
     NOT_PLAIN = -1

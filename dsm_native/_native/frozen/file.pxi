@@ -1,6 +1,6 @@
 # Part of frozen.pyx: the images of frozen files (_values/frozen/file_format.py).
 #
-# An image is *plain* if the restricted reader of _values/frozen/unpickling.py accepts all of its pickles.
+# An image is *plain* if the restricted reader of frozen/unpickling.py accepts all of its pickles.
 # The flag for that selects this reader, so a false flag cannot make a read run code. It stays with
 # each copy of the complete image. A copy of a part has no flag, and gets new pickles.
 

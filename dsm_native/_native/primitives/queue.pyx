@@ -51,7 +51,7 @@ cdef extern from "sync/sync_queue.h" nogil:
     cbool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync) noexcept
 
 
-# The key of an item in the hidden region. dsm_native._store.sync.queues reads the first three fields.
+# The key of an item in the hidden region. sync/queues.py reads the first three fields.
 cdef struct ItemKey:
     uint32_t queue
     uint32_t pid

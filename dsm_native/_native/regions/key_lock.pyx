@@ -1,7 +1,7 @@
 # Acquires and releases key locks: a binding of csrc/object/key_lock.h.
 #
 # An attempt holds the GIL unless another writer has the stripe's lock. Callers that are willing
-# to wait take turns (turns.pyx). dsm_native._store.regions.key_lock adds the wait of an asyncio task.
+# to wait take turns (turns.pyx). regions/key_lock.py adds the wait of an asyncio task.
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.object cimport PyObject

@@ -111,7 +111,7 @@ cdef inline void lower_end(dsm_atomic_u64 *progress, uint64_t serial, uint32_t e
 
 
 cdef inline bint has_session(Handle handle, Py_ssize_t *kept_count) except -1:
-    # Whether payloads must carry the session (dsm_native._store.regions.sessions), which items cannot.
+    # Whether payloads must carry the session (regions/sessions.py), which items cannot.
     # The lookup is repeated only when `kept` has changed its size.
     if PyDict_GET_SIZE(handle.kept) != kept_count[0]:
         if seen_key in handle.kept:

@@ -1,19 +1,19 @@
 # The node's end of all mailboxes: it claims, runs and answers tasks from any process.
 #
 # This module handles plain and pickled arguments and results. It passes large values, errors and
-# functions to _cluster/worker/runner.py. Each result is published before the next task starts, so a kill
+# functions to worker/runner.py. Each result is published before the next task starts, so a kill
 # loses at most the running task. Replies to a submitter that is stopped or busy are deferred, so
 # that it delays no other process.
 #
 # Between tasks (`inside` is 0), only the main thread reads. During a task, another thread may read,
-# so that subtasks can start (dsm_native._tasks.scheduling.nesting). Checking `inside`, reading and deferring
+# so that subtasks can start (scheduling/nesting.py). Checking `inside`, reading and deferring
 # form one step without a thread switch. In a free-threaded build, that step takes the task lock
 # (task_lock.pyx), and a reply takes the endpoint's critical section.
 #
 # Each task has the surroundings that its sender has sent last. The main thread adopts them only
 # while no other task runs. Otherwise a task with different ones is declined or goes to a deputy.
 #
-# The endpoint of a deputy (dsm_native._tasks.scheduling.deputies) shares the attempts of its node, but uses
+# The endpoint of a deputy (scheduling/deputies.py) shares the attempts of its node, but uses
 # none of its rings or counters.
 cimport cython
 from dsm_native._native.core cimport (

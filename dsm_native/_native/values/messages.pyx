@@ -156,7 +156,8 @@ cdef object create_pickler(Output output, int protocol, object override, bint is
     table.update(reducers)
     if (is_result or lent is not None) and Hold in table:
         table[Hold] = reduce_result if is_result else partial(reduce_argument, lent)
-    adapt = getattr(sys.modules.get("dsm_native._values.arrays.sent_copies"), "adapt_reducers", None)
+    copies = sys.modules.get("dsm_native._values.arrays.sent_copies")
+    adapt = getattr(copies, "adapt_reducers", None)
     if adapt is not None:
         adapt(table, output.reduce_array, is_result, override is not None)
     kind = Pickler if override is None else _OverridablePickler

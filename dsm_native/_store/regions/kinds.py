@@ -85,12 +85,7 @@ def _open_with_settings(
     if learners is not None:
         learners = parse_count("learners", learners)
     consensus = protocol_number(protocol)
-    if consensus and consistency not in (None, "strong"):
-        raise UsageError(
-            f"cannot open region {name!r} with consistency={consistency!r}: a protocol makes it "
-            "strong; pass that level to single reads instead"
-        )
-    level = LEVELS.index("sequential" if consensus else consistency or "strong")
+    level = _choose_level(name, consistency, bool(consensus))
     resolver = chooser_name(conflict)
     is_new, interval_us = name not in handle.region_numbers(), _interval_microseconds(interval)
     _check_conflict(name, conflict, bool(resolver), consistency, bool(consensus), is_new)
@@ -124,6 +119,16 @@ def _open_with_settings(
     if is_new or interval is not None:
         _set_interval(region, interval_us, interval is not None)
     return process_clocks(handle).intern(region)
+
+
+def _choose_level(name: str, consistency: str | None, has_protocol: bool) -> int:
+    """Return the number of the level at which the replicas apply writes."""
+    if has_protocol and consistency not in (None, "strong"):
+        raise UsageError(
+            f"cannot open region {name!r} with consistency={consistency!r}: a protocol makes it "
+            "strong; pass that level to single reads instead"
+        )
+    return LEVELS.index("sequential" if has_protocol else consistency or "strong")
 
 
 def _choose_replicas(handle: Handle, requested: int | None, is_group: bool) -> tuple[Any, int]:
