@@ -13,21 +13,26 @@ Definition = TypeVar("Definition", bound=Callable[..., Any])
 
 # The modules that define them, relative to the package. Each is imported at first use.
 HOMES = {
-    "_store.attached": "reattach reattach_array reattach_object reattach_region",
-    "_values.frozen.path_references": "_Failure _MissingView load_image",
-    "_values.arrays.subclasses": "rebuild_astropy_table set_attributes",
-    "_store.cache.cache": "reattach_cache",
-    "_store.cache.memoize": "_Place",
+    "_base.memory_limit": "MemoryLimit",
+    "_base.task_settings": "TaskSettings",
     "_cluster.opening": "_reattach_opened",
+    "_cluster.pools.pool": "_same_pool",
     "_etcd.application": "_region_again arrive",
     "_managers.dicts": "DictProxy",
     "_managers.lists": "ListProxy",
     "_managers.proxy": "_reattach_proxy",
     "_managers.sets": "SetProxy",
     "_managers.values": "ArrayProxy NamespaceProxy ValueProxy _same_array",
-    "_cluster.pools.pool": "_same_pool",
+    "_store.attached": "reattach reattach_array reattach_object reattach_region",
+    "_store.cache.cache": "reattach_cache",
+    "_store.cache.loading": "Request obtain_async",
+    "_store.cache.memoize": "_identity _Place _Subject",
+    "_store.cache.settings": "CacheSettings",
     "_store.regions.sessions": "_reattach_session",
     "_tasks.residents.actors": "_reattach_actor",
+    "_tasks.scheduling.broadcasts": "load_local",
+    "_tasks.scheduling.executor": "_reattach_object",
+    "_tasks.scheduling.outcomes": "_rebuild_exception",
     "_tasks.shipping.deferred": "_create_forward_ref _return_argument",
     "_tasks.shipping.libraries": "_find_method _rebuild_tqdm_lock",
     "_tasks.shipping.namespaces": "_afresh function_among",
@@ -36,11 +41,8 @@ HOMES = {
         "_call_in_module _create_alias _create_bounded_parameter _fill_cell _resolve"
     ),
     "_tasks.shipping.text_files": "_receive_copy",
-    "_tasks.scheduling.broadcasts": "load_local",
-    "_tasks.scheduling.executor": "_reattach_object",
-    "_base.memory_limit": "MemoryLimit",
-    "_tasks.scheduling.outcomes": "_rebuild_exception",
-    "_base.task_settings": "TaskSettings",
+    "_values.arrays.subclasses": "rebuild_astropy_table set_attributes",
+    "_values.frozen.path_references": "_Failure _MissingView load_image",
 }
 
 

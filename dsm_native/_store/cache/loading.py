@@ -29,6 +29,7 @@ from dsm_native._store.cache.storage import NO_VALUE, beside
 from dsm_native._store.cache.waiting import RECHECK_S, await_change
 from dsm_native._store.regions.holders import watch_holder
 from dsm_native._store.regions.steps import run_step
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import StoreFullError, VersionConflictError
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 FAILED_LOADS_MAX = 2  # the most failed loads that a caller waits for
 
 
+@stably_named
 class Request:
     """One caller's attempt to get the value of a key.
 
@@ -195,6 +197,7 @@ def obtain(request: Request, load: Callable[[], Any]) -> Any:
     return request.value
 
 
+@stably_named
 async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> Any:
     """Return the value, or NO_VALUE, without blocking the event loop."""
     with request:

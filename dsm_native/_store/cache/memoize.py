@@ -6,8 +6,8 @@ therefore opened at the first call.
 A key has the function's name, a *variant* and the arguments. The variant is a hash of the code and
 the closure. It is recorded in the cluster before its first use, so an invalidation can reach all.
 
-A saved task holds the wrapper's code by value. That of release 0.8.0 calls `_Place`, `_identity`
-and `_key`, which must keep their parameters.
+A saved task holds the wrapper's code by value, so what it calls must keep its parameters. That of
+release 0.8.0 also calls `_key`.
 """
 
 from __future__ import annotations
@@ -166,6 +166,7 @@ def _key(
         ) from error
 
 
+@stably_named
 def _identity(function: Callable[..., Any], variant: str) -> str:
     """Return the start of a function's keys."""
     return f"{name_definition(function)}@{variant}"
@@ -276,6 +277,7 @@ class _Keys:
         return [key for key in self.cache._stored_keys(f"{name}@") if key[length:] == call]
 
 
+@stably_named
 class _Subject:
     """A memoized function with its settings. Saved tasks hold its attributes, except `keys`."""
 

@@ -14,6 +14,7 @@ from dsm_native._base.validation import (
     check_size,
 )
 from dsm_native._native.parsing import Size, as_choice, parse_count
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import UsageError
 
 NAME_BYTES_MAX = 56
@@ -26,6 +27,7 @@ class SizeLimit(NamedTuple):
     limit: int
 
 
+@stably_named
 class CacheSettings(NamedTuple):
     """The settings of one handle. Each process passes its own, normally the same."""
 
