@@ -126,7 +126,7 @@ def test_links_lead_somewhere():
 
 
 def test_each_place_that_deletes_data_names_existing_tests():
-    sources = "".join(path.read_text() for path in ROOT.glob("tests/*/test_*.py"))
+    sources = "".join(path.read_text() for path in ROOT.glob("tests/**/test_*.py"))
     page = PAGES["docs/saving.md"].read_text()
     rows = "".join(re.findall(r"^\| Place \|.*\n.*\n((?:\|.*\n)+)", page, re.M)).splitlines()
     assert rows
