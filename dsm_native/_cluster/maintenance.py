@@ -118,10 +118,12 @@ class Maintenance(Data, Nodes):
     ) -> CheckpointReport:
         """Save all objects and arrays as of one instant, while the cluster stays in use.
 
+        Counters, atomic arrays, queues and detached tasks are saved too. Locks, channels, metrics
+        and the state of actors are not. `dsm_native.restore` creates a cluster from the result.
+
         Any attached process may take a checkpoint, one at a time. Writers of objects do not wait.
-        Writers of arrays wait for milliseconds while the latest changes are copied. Locks, queues,
-        counters and other synchronization primitives are not saved. A failed checkpoint leaves
-        earlier ones intact. `dsm_native.restore` creates a cluster from the result.
+        Writers of arrays, counters and queues pause while their data is copied. A failed checkpoint
+        leaves earlier ones intact.
 
         Args:
             path_or_file: A directory, which is created if needed, or an object with `write(bytes)`,
