@@ -173,7 +173,7 @@ def answers(address: str) -> bool:
 
 def test_the_application_and_the_command_of_the_documents(name, tmp_path):
     pytest.importorskip("gunicorn")
-    page = (ROOT / "docs" / "web-workers.md").read_text()
+    page = (ROOT / "docs" / "services.md").read_text()
     application = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
     (tmp_path / "app.py").write_text(application.replace('"shop", linger=60', repr(name)))
     (tmp_path / "gunicorn.conf.py").write_text(GUNICORN_SETTINGS)

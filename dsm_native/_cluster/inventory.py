@@ -1,7 +1,7 @@
 """Lists a cluster's objects and accounts for its memory. This is the result of `Cluster.stats`.
 
 `dsm stat`, `dsm top`, the metrics and the dashboard only format that result. Collecting it waits
-for no other process, so it is no snapshot. docs/reference/inventory.md describes its keys.
+for no other process, so it is no snapshot. docs/operations.md describes its keys.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The commands of docs/backups.md, run as written, restore and upgrade a gunicorn service.
+"""The commands of docs/saving.md, run as written, restore and upgrade a gunicorn service.
 
 By default, the upgrade leaves the package as it is. A long run installs the last release with pip,
 and replaces that environment.
@@ -88,7 +88,7 @@ class Host:
             return int(response.read())
 
     def follow(self, heading):
-        page = (ROOT / "docs/backups.md").read_text()
+        page = (ROOT / "docs/saving.md").read_text()
         section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
         lines = "".join(re.findall(r"```sh\n(.*?)```", section, re.S)).splitlines()
         assert lines

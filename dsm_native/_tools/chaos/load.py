@@ -66,7 +66,7 @@ class Client:
     """A session that performs and records random calls.
 
     With `is_large`, it also writes values over 4 KiB. These have no checksum for a few milliseconds
-    (docs/reference/corruption.md), so runs that flip bits do not use them.
+    (docs/guarantees.md), so runs that flip bits do not use them.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The syntax of keys, values and durations on the command line (docs/commands.md).
+"""The syntax of keys, values and durations on the command line (docs/operations.md).
 
 Text becomes a number or a container only if all of it is one literal. All other text stays a
 string, so that `1,000` and `42 #1` are never read in part.
