@@ -11,7 +11,7 @@ from processes import ROOT, environment, run
 
 from dsm_native import mp
 
-GUIDE = (ROOT / "docs/from-multiprocessing.md").read_text()
+GUIDE = (ROOT / "docs/pools.md").read_text()
 (RECIPE,) = re.findall(r"```python\n(import concurrent.futures\n.*?)```", GUIDE, re.S)
 (STANDARD_CLASSES,) = re.findall(r"```py\n(from concurrent.futures.process .*?)```", GUIDE, re.S)
 IMPORTS = """

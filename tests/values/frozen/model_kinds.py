@@ -1,4 +1,4 @@
-"""Runs one kind of model from the table in docs/models.md: `python model_kinds.py KIND`.
+"""Runs one kind of model from the table in docs/frozen.md: `python model_kinds.py KIND`.
 
 Three workers use it in the advised way, and three others use private copies. Both must give the
 parent's result, and the first must need less than half of the private memory.

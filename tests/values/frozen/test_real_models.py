@@ -1,4 +1,4 @@
-"""The advice of docs/models.md holds for the real libraries.
+"""The advice on models in docs/frozen.md holds for the real libraries.
 
 These tests install the libraries in build/models, and download models from huggingface.co.
 """
@@ -91,7 +91,8 @@ def test_example_embeds_texts_as_one_process_does(run):
 
 
 def test_state_dict_gives_the_same_hidden_states_after_a_restart(run):
-    (recipe,) = re.findall(r"```py\n(.*?)```", (ROOT / "docs/models.md").read_text(), re.S)
+    page = (ROOT / "docs/frozen.md").read_text()
+    (recipe,) = re.findall(r"```py\n(model = BertModel.*?)```", page, re.S)
     call = "print(model(torch.tensor([[1, 2]]), output_hidden_states=True).hidden_states[2].std(1))"
     first, second = (run("-c", BERT + recipe + call) for _ in range(2))
     assert first.stdout == second.stdout
