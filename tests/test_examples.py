@@ -184,7 +184,7 @@ def output_of(name: str, folder: Path) -> str:
 def test_every_example_has_its_proof() -> None:
     listed = {*PROOFS, "embed_texts"}  # tests/values/frozen/test_real_models.py runs that one
     assert {path.stem for path in EXAMPLES.glob("*.py")} == {*listed, "posix_reader"}
-    page = (ROOT / "docs/examples.md").read_text()
+    page = (ROOT / "docs/index.md").read_text()
     assert set(re.findall(r"^\| \[(\w+)\.py\]", page, re.M)) == listed
 
 
