@@ -211,7 +211,7 @@ def test_first_screen_of_the_readme_is_an_example() -> None:
 
 def test_segment_format_is_that_of_the_headers(tmp_path: Path) -> None:
     """The tables name the fields, and the compiler computes their offsets."""
-    text = (Path(ROOT) / "docs/segment-format.md").read_text()
+    text = (Path(ROOT) / "csrc/segment-format.md").read_text()
     shown, prints = [], []
     for part in re.split(r"(?=`dsm_\w+`)", text)[1:]:
         struct = re.match(r"`(\w+)`", part)[1]

@@ -1,7 +1,7 @@
 """Fixtures of the pytest-benchmark modules: opened stores, fresh keys, and absent peers.
 
 `make microbench` runs these modules. Each benchmark records a fixed unit of work under a stable
-name, so `--benchmark-compare` shows a change at its true size (docs/benchmarking.md). A row that
+name, so `--benchmark-compare` shows a change at its true size (docs/testing.md). A row that
 times a pass over many keys states their number in its group. `python -m benches` gives verdicts.
 """
 

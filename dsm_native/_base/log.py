@@ -7,6 +7,7 @@ error. Routine events use `health.log.get_logger` instead, which stays silent wi
 from __future__ import annotations
 
 import sys
+from contextlib import nullcontext
 
 from dsm_native._base.threads import importing
 
@@ -27,7 +28,8 @@ def warn(message: str, *arguments: object, once: object = None) -> None:
     with importing:
         import logging  # slow to import
 
-    logging.getLogger("dsm_native").warning(message, *arguments, stacklevel=2)
+    with getattr(sys.modules.get(f"{__package__}.progress"), "hiding_bars", nullcontext)():
+        logging.getLogger("dsm_native").warning(message, *arguments, stacklevel=2)
 
 
 def log_error(message: str, *arguments: object) -> None:

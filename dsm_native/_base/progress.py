@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from dsm_native._base.per_process import PerProcess
@@ -24,6 +25,12 @@ def _create_bar_class() -> Any:
 
 
 _bar_class = PerProcess(_create_bar_class)
+
+
+def hiding_bars() -> AbstractContextManager[object]:
+    """Return a context in which a line on standard error starts in place of the bars."""
+    kind = _bar_class.peek()
+    return nullcontext() if kind is None else kind.external_write_mode(sys.stderr)
 
 
 class Bar:
