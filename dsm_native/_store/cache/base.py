@@ -17,35 +17,30 @@ from dsm_native._base.validation import check_level, check_seconds
 from dsm_native._native.caches.cache import PRESENT, Entry
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.prefixes import Prefix
-from dsm_native._store.cache.contents import Entries
 from dsm_native._store.cache.entry import Times
 from dsm_native._store.cache.loading import Request, obtain, obtain_many
 from dsm_native._store.cache.maintenance import PAUSE_S, Maintenance
-from dsm_native._store.cache.notifications import Notifier
 from dsm_native._store.cache.settings import CacheSettings
+from dsm_native._store.cache.state import CacheState
 from dsm_native._store.cache.storage import NO_VALUE, Storage
-from dsm_native._store.cache.writes import release
-from dsm_native.exceptions import DSMError, VersionConflictError
+from dsm_native._store.cache.writes import release_abandoned
+from dsm_native.exceptions import VersionConflictError
 
 MAINTENANCE = PerHandle(lambda handle, cache_name: Maintenance(), inherited=True)
-_RELEASE_S = 0.1  # how long a failed call tries to remove its holder before maintenance does
 
 
-class CacheBase(Entries):
-    """The settings, reads and helpers that every kind of cache has. See `Cache`."""
+class CacheBase(CacheState):
+    """The reads and helpers that every kind of cache has. See `Cache`."""
 
     _is_cache = True  # transactions refuse it
 
     def __init__(
         self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
     ) -> None:
-        super().__init__(handle, name)
-        self._settings, self._storage = settings, storage
+        super().__init__(handle, name, settings, storage)
         self._set_lifetimes(settings.ttl or math.inf, settings.fresh or math.inf)
         self._live = settings.live
         self._loader = storage.load if storage.loads else None
-        self._published_reads = [0, 0]  # see reads.py
-        self._notifier = Notifier(self)
         self._maintenance: Maintenance = MAINTENANCE.get(handle, name)
         self._abandoned = self._maintenance.abandoned
         self._maintenance.serve(self, self._maintenance_pause())
@@ -53,27 +48,19 @@ class CacheBase(Entries):
     def _maintenance_pause(self) -> float:
         return PAUSE_S
 
-    def _save_due(self) -> None:
-        """Save the dirty entries that have waited long enough."""
-
-    def _save_expired(self, key: Any) -> None:
-        """Save the key's entry if it is dirty and has expired, so that a load finds its value."""
-
     def _has_expired(self, entry: Entry) -> bool:
         return entry.state == PRESENT and not self._usable(entry)
 
     # ---- called by CacheCore --------------------------------------------------------------------
 
     _check_seconds = staticmethod(check_seconds)
+    _release_abandoned = release_abandoned
 
     def _start(self) -> None:
         """Prepare for this process's first read or write."""
         if self._writes_back:  # each process that uses the cache also saves
             self._storage.check_writable()
         self._maintenance.start()
-
-    def _notify(self, kind: str, key: Any) -> None:
-        self._notifier.notify(kind, key)
 
     def _on_copy(self) -> None:
         if self._settings.on_change == "update":
@@ -98,15 +85,6 @@ class CacheBase(Entries):
         fresh: float | None,
     ) -> Any:
         return obtain(Request(self, key, ttl, fresh), partial(function, *arguments, **keywords))
-
-    def _release_abandoned(self) -> None:
-        for item in list(self._abandoned):
-            try:
-                release(self, *item, _RELEASE_S)
-            except DSMError:
-                continue
-            with contextlib.suppress(ValueError):  # another thread was faster
-                self._abandoned.remove(item)
 
     # ---- reads ----------------------------------------------------------------------------------
 
@@ -153,14 +131,6 @@ class CacheBase(Entries):
 
     def __bool__(self) -> bool:
         return any(map(self.__contains__, self._objects))
-
-    def _stored_count(self) -> int:
-        """Count all entries, including expired ones and placeholders. Reads none of them."""
-        return len(self._objects)
-
-    def _stored_keys(self, prefix: Prefix | None = None) -> Iterator[Any]:
-        """Iterate over the keys of all entries, including expired ones and placeholders."""
-        return self._objects._iter_keys(prefix)
 
     def _iter_keys(self, prefix: Prefix) -> Iterator[Any]:
         return filter(self.__contains__, self._stored_keys(prefix))

@@ -27,13 +27,14 @@ from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder
 from dsm_native._store.cache.storage import NO_VALUE, beside
 from dsm_native._store.cache.waiting import RECHECK_S, await_change
+from dsm_native._store.cache.writes import release_abandoned
 from dsm_native._store.regions.holders import watch_holder
 from dsm_native._store.regions.steps import run_step
 from dsm_native._stored import stably_named
 from dsm_native.exceptions import StoreFullError, VersionConflictError
 
 if TYPE_CHECKING:
-    from dsm_native._store.cache.base import CacheBase
+    from dsm_native._store.cache.state import CacheState
 
 FAILED_LOADS_MAX = 2  # the most failed loads that a caller waits for
 
@@ -49,7 +50,11 @@ class Request:
     in_place = False  # whether a large value is a view, if it is fresh and no call holds it
 
     def __init__(
-        self, cache: CacheBase, key: Any, ttl: Duration | None = None, fresh: Duration | None = None
+        self,
+        cache: CacheState,
+        key: Any,
+        ttl: Duration | None = None,
+        fresh: Duration | None = None,
     ) -> None:
         self.cache, self.key, self._lifetimes = cache, key, (ttl, fresh)
         self.done, self.value = False, NO_VALUE
@@ -230,7 +235,7 @@ async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> 
 
 
 def obtain_many(
-    cache: CacheBase, keys: Iterable[Any], load: Callable[[list[Any]], Mapping[Any, Any]]
+    cache: CacheState, keys: Iterable[Any], load: Callable[[list[Any]], Mapping[Any, Any]]
 ) -> dict[Any, Any]:
     """Load in one call all keys that no other call is loading, and leave out the others.
 
@@ -252,5 +257,5 @@ def obtain_many(
                 request.finish(loaded.get(key, NO_VALUE))
     finally:
         cache._abandoned.extend([(one.key, one.holder) for one in requests if one.holder])
-        cache._release_abandoned()
+        release_abandoned(cache)
     return {request.key: request.value for request in requests if request.done}

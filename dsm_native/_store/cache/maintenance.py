@@ -21,11 +21,12 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.cache.reads import publish_reads
+from dsm_native._store.cache.writes import release_abandoned
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
-    from dsm_native._store.cache.base import CacheBase
     from dsm_native._store.cache.entry import Holder
+    from dsm_native._store.cache.state import CacheState
 
 PAUSE_S = 1.0
 _PAUSE_MIN_S = 0.05  # between two checks of an idle write-back cache
@@ -52,13 +53,13 @@ class Maintenance:
         self.next_run = 0.0
         self._pause = PAUSE_S
         self._next_audit = time.monotonic() + _AUDIT_S
-        self._caches: weakref.WeakValueDictionary[int, CacheBase] = weakref.WeakValueDictionary()
+        self._caches: weakref.WeakValueDictionary[int, CacheState] = weakref.WeakValueDictionary()
         self._saver: threading.Thread | None = None
         self._stopped = False
         self._publishing = threading.Lock()
         _all.add(self)
 
-    def serve(self, cache: CacheBase, pause: float) -> None:
+    def serve(self, cache: CacheState, pause: float) -> None:
         """Register a newly opened handle."""
         self._caches[next(_serial)], self._pause, self.pid = cache, pause, os.getpid()
 
@@ -96,7 +97,7 @@ class Maintenance:
             cache._idle = True
             cache._published_reads = [cache._hits, cache._misses]
 
-    def _served(self) -> list[CacheBase]:
+    def _served(self) -> list[CacheState]:
         return [cache for ref in self._caches.valuerefs() if (cache := ref()) is not None]
 
     def needed(self) -> bool:
@@ -116,7 +117,7 @@ class Maintenance:
                 self._start_saver()
             for cache in caches:
                 if cache._needs_maintenance():
-                    cache._release_abandoned()
+                    release_abandoned(cache)
                     cache._sweep()
                     cache._prune_copies()
                     cache._trim(_PAUSE_MIN_S)
@@ -147,7 +148,7 @@ class Maintenance:
         return max(self._pause, _PAUSE_MIN_S)
 
 
-def audit(cache: CacheBase, slack: int = 0) -> None:
+def audit(cache: CacheState, slack: int = 0) -> None:
     """Give tickets to entries that corruption has left without one, so that they can be evicted."""
     tickets = cache._ticket_count()
     if cache._stored_count() > max(tickets, cache._ticket_count()) + slack:

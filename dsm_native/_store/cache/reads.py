@@ -15,12 +15,12 @@ from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
-    from dsm_native._store.cache.base import CacheBase
+    from dsm_native._store.cache.state import CacheState
 
 _REGION = OWN_REGIONS + "reads"  # (the cache's name, 0 for hits or 1 for misses) -> count
 
 
-def publish_reads(cache: CacheBase) -> None:
+def publish_reads(cache: CacheState) -> None:
     """Add the reads since the last call to the totals. After an error, the next call adds them."""
     published = cache._published_reads
     with contextlib.suppress(DSMError):

@@ -10,6 +10,7 @@ from dsm_native._native.caches.cache import UNKNOWN, Entry
 from dsm_native._native.parsing import Count
 from dsm_native._store.cache.entry import LOAD, PURPOSE, Holder, writers_of
 from dsm_native.exceptions import (
+    DSMError,
     KeyNotFoundError,
     KeyTypeError,
     StoreFullError,
@@ -17,9 +18,10 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
-    from dsm_native._store.cache.base import CacheBase
+    from dsm_native._store.cache.state import CacheState
 
 Result = TypeVar("Result")
+_RELEASE_S = 0.1  # how long a failed call tries to remove its holder before maintenance does
 
 
 def conflict(key: Any, expected: Count, found: int) -> VersionConflictError:
@@ -38,7 +40,7 @@ def until_unchanged(attempt: Callable[[], Result]) -> Result:
             continue
 
 
-def drop(cache: CacheBase, key: Any, entry: Entry, timeout: float | None = None) -> int:
+def drop(cache: CacheState, key: Any, entry: Entry, timeout: float | None = None) -> int:
     """Delete an entry that was just read. Raises VersionConflictError if it has changed."""
     try:
         return cache._drop(key, entry.version, timeout)
@@ -46,7 +48,7 @@ def drop(cache: CacheBase, key: Any, entry: Entry, timeout: float | None = None)
         raise conflict(key, entry.version, 0) from None
 
 
-def join(cache: CacheBase, key: Any, holder: Holder) -> None:
+def join(cache: CacheState, key: Any, holder: Holder) -> None:
     """Add a holder that changes the backing store. A running load loses its right to store."""
 
     def attempt() -> None:
@@ -57,7 +59,7 @@ def join(cache: CacheBase, key: Any, holder: Holder) -> None:
 
 
 def forget(
-    cache: CacheBase, key: Any, holder: Holder | None = None, timeout: float | None = None
+    cache: CacheState, key: Any, holder: Holder | None = None, timeout: float | None = None
 ) -> bool:
     """Drop a clean value, and remove `holder`. Other writers keep holding the key.
 
@@ -79,7 +81,7 @@ def forget(
     return until_unchanged(attempt)
 
 
-def release(cache: CacheBase, key: Any, holder: Holder, timeout: float) -> None:
+def release(cache: CacheState, key: Any, holder: Holder, timeout: float) -> None:
     """Remove the holder of a call that has failed, if the entry still lists it.
 
     A loader leaves the old value. A writer leaves none, because the backing store is in doubt.
@@ -101,3 +103,14 @@ def release(cache: CacheBase, key: Any, holder: Holder, timeout: float) -> None:
 
     with contextlib.suppress(KeyTypeError):  # the call failed on its key, so it holds nothing
         until_unchanged(attempt)
+
+
+def release_abandoned(cache: CacheState) -> None:
+    """Remove the holders that failed calls of this process could not remove."""
+    for item in list(cache._abandoned):
+        try:
+            release(cache, *item, _RELEASE_S)
+        except DSMError:
+            continue
+        with contextlib.suppress(ValueError):  # another thread was faster
+            cache._abandoned.remove(item)

@@ -10,7 +10,7 @@ from processes import eventually
 from segments import SMALL, Segment, needle
 
 import dsm_native as dsm
-from dsm_native._store.cache import base, loading
+from dsm_native._store.cache import loading, writes
 
 
 def test_replicas_by_default_and_by_choice(shared, label):
@@ -102,7 +102,7 @@ def test_a_holder_that_cannot_be_removed_at_once_is_removed_later(shared, label,
 
     cache = shared.cache(label, load=fail, save=fail)
     with monkeypatch.context() as patch:
-        patch.setattr(base, "release", fail)
+        patch.setattr(writes, "release", fail)
         with pytest.raises(dsm.LockTimeoutError):
             {"load": lambda: cache[1], "put": lambda: cache.put(1, 1), "changing": change}[call]()
         assert cache._entry(1).holders
