@@ -29,12 +29,12 @@ from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._cluster.cluster import Cluster, _close_all
 from dsm_native._cluster.worker import objects
+from dsm_native._cluster.worker.flushing import flush_output, list_write_back_caches
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster.members import report_restart
 from dsm_native._native.cluster.nodes import node_state
 from dsm_native._native.lifetime import limits
-from dsm_native._native.tasks.worker_endpoint import flush_c_output
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._store import attached
 from dsm_native._tasks.nodes import open_files, output, subprocesses
@@ -48,18 +48,6 @@ if TYPE_CHECKING:
 
 POLL_S = 0.005
 Step = Callable[[], object]
-
-
-def flush_output() -> None:
-    """Deliver the output of Python and of compiled code."""
-    flush_c_output()
-    output.flush()
-
-
-def list_write_back_caches() -> list[Any]:
-    """Return the open write-back caches of all clusters."""
-    opened: list[Any] = attached.clusters()
-    return [cache for one in opened for cache in [*one._caches.values()] if cache._writes_back]
 
 
 def _save_caches() -> None:

@@ -16,7 +16,7 @@ from dsm_native._base import ending
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.worker_defaults import WorkerState
 from dsm_native._cluster.residents import Caretaker
-from dsm_native._cluster.worker.exit import flush_output, list_write_back_caches
+from dsm_native._cluster.worker.flushing import flush_output, list_write_back_caches
 from dsm_native._cluster.worker.initialized_places import InitializedPlaces
 from dsm_native._native import open_items
 from dsm_native._native import steady_time as time

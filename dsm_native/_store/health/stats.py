@@ -48,7 +48,7 @@ def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
             }
         elif state or waiters:
             locks.append(_lock(kind, name, None, state, waiters))
-    for region_name, key, holder, index in held_locks(region, KEY_LOCKS_MAX):
+    for region_name, key, holder, index in held_locks(region._handle, KEY_LOCKS_MAX):
         locks.append(_lock("key", repr(key), region_name, holder, waiting.get(index, [])))
     return {"queues": queues, "locks": locks}
 

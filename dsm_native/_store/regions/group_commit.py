@@ -18,13 +18,13 @@ from dsm_native._store.regions.steps import run_step
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
-    from dsm_native._store.regions.consensus import ConsensusRegion
+    from dsm_native._store.regions.replicated import ReplicatedRegion
 
 
 class _Batches:
     """The puts of one event loop at one replica. The callbacks of its batches keep it alive."""
 
-    def __init__(self, region: ConsensusRegion) -> None:
+    def __init__(self, region: ReplicatedRegion) -> None:
         self._region, self._loop = region, asyncio.get_running_loop()
         # The next batch for each timeout. A timeout is listed while one of its batches is stored.
         self._waiting: dict[float | None, list[tuple[Any, Any, Hashable, asyncio.Future[None]]]]
@@ -106,11 +106,13 @@ class _Batches:
 _batches: WeakValueDictionary[Hashable, _Batches] = WeakValueDictionary()
 
 
-def _name_batches(region: ConsensusRegion) -> Hashable:
+def _name_batches(region: ReplicatedRegion) -> Hashable:
     return asyncio.get_running_loop(), region._handle, region._index
 
 
-async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: float | None) -> None:
+async def put_grouped(
+    region: ReplicatedRegion, key: Any, value: Any, timeout: float | None
+) -> None:
     """Store the value in one batch with the concurrent puts of this event loop."""
     # An invalid item must not fail the whole batch, and other coroutines may reuse the value.
     value = snapshot_value(value, region.allow_pickle)
@@ -124,7 +126,7 @@ async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: fl
         raise
 
 
-async def flush_puts(region: ConsensusRegion, key: Any) -> None:
+async def flush_puts(region: ReplicatedRegion, key: Any) -> None:
     """Move this loop's earlier puts of a key into its line, so that the next write follows them."""
     await run_step((region._handle, region._number), lambda: None)  # a put may have stalled
     if (batches := _batches.get(_name_batches(region))) is not None:

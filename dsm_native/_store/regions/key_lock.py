@@ -26,7 +26,6 @@ from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle
-    from dsm_native._store.regions.region import Region
 
 _REGION = OWN_REGIONS + "locks"
 _RECHECK_S = 1.0  # nothing reports the death of a holder that has left the cluster
@@ -47,17 +46,17 @@ def _table_of(handle: Handle) -> KeyLockTable:
     return table
 
 
-def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, str], int]]:
+def held_locks(handle: Handle, limit: int) -> list[tuple[str, Any, tuple[int, str], int]]:
     """List up to `limit` held key locks of all regions in the cluster.
 
     Each entry is (region name, key, (pid, process state), index that its waiters await).
     """
-    names = region._handle.region_names()
+    names = handle.region_names()
     held: list[tuple[str, Any, tuple[int, str], int]] = []
     if _REGION not in names:
         return held
     try:
-        table = _table_of(region._handle)
+        table = _table_of(handle)
     except StoreFullError:  # no process has been able to take a lock
         return held
     for index, key in table.names():

@@ -24,7 +24,6 @@ from dsm_native._native.tasks.worker_channel import (
     MapResults,
     Outcome,
     Supply,
-    Wakeup,
 )
 from dsm_native._tasks.nodes.lifetimes import leave_soon
 from dsm_native._tasks.scheduling.chunk_input import are_stored, has_sharing_chunk
@@ -43,35 +42,6 @@ if TYPE_CHECKING:
 PROGRESS_INTERVAL_S = 0.1  # between progress reports
 REFILL_SHARE = 8  # a buffer is refilled when one in this many of its results has been taken
 AHEAD_MIN, AHEAD_MAX = 2, 512  # items per node that are created ahead of the results
-
-
-class RunningMaps:
-    """Publishes the progress of this process's maps for monitoring."""
-
-    def __init__(self, wakeup: Wakeup) -> None:
-        self._wakeup = wakeup
-        self._running: dict[int, tuple[int, int]] = {}  # finished items and total items
-
-    def report(self, supply: Supply, done: int, items: int) -> None:
-        """Record that `done` of at least `items` items have finished."""
-        _, known = self._running.get(id(supply.receiver), (0, 0))
-        self._running[id(supply.receiver)] = (done, max(items, known))
-        self._publish()
-
-    def forget(self, supply: Supply) -> None:
-        """Remove a map that has ended."""
-        self._running.pop(id(supply.receiver), None)
-        self._publish()
-
-    def items_of(self, map_results: MapResults) -> int:
-        """Return the number of items that a running map is known to have, or 0."""
-        return self._running.get(id(map_results), (0, 0))[1]
-
-    def _publish(self) -> None:
-        running = list(self._running.values())
-        self._wakeup.report_progress(
-            sum(done for done, _ in running), sum(all_ for _, all_ in running)
-        )
 
 
 class Chunked:

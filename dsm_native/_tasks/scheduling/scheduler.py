@@ -85,11 +85,10 @@ from dsm_native._tasks.scheduling.dependencies import Dependencies, Dependent
 from dsm_native._tasks.scheduling.dispatcher import Dispatcher
 from dsm_native._tasks.scheduling.future import TaskFuture
 from dsm_native._tasks.scheduling.inputs import Sources
-from dsm_native._tasks.scheduling.maps import RunningMaps
 from dsm_native._tasks.scheduling.payloads import Payloads
 from dsm_native._tasks.scheduling.result_pump import ResultPump
 from dsm_native._tasks.scheduling.task_payloads import TaskPayloads
-from dsm_native._tasks.scheduling.workload import Workload
+from dsm_native._tasks.scheduling.workload import RunningMaps, Workload
 from dsm_native._tasks.shipping.definitions import renew
 from dsm_native._tasks.shipping.functions import Functions
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError, UsageError

@@ -17,11 +17,10 @@ from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.task_lock import guarded
-from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel
+from dsm_native._native.tasks.worker_channel import MapResults, Supply, Task, Wakeup, WorkerChannel
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.scheduling.backlog import Backlog
-from dsm_native._tasks.scheduling.maps import RunningMaps
 from dsm_native.exceptions import DSMError
 
 # (pid, start ticks) -> {function: Progress as a tuple}, and _WANTED -> a monotonic time.
@@ -38,6 +37,35 @@ class Progress(NamedTuple):
     done: int = 0
     total: int = 0
     unsent: int = 0  # not yet sent to a node
+
+
+class RunningMaps:
+    """Publishes the progress of this process's maps for monitoring."""
+
+    def __init__(self, wakeup: Wakeup) -> None:
+        self._wakeup = wakeup
+        self._running: dict[int, tuple[int, int]] = {}  # finished items and total items
+
+    def report(self, supply: Supply, done: int, items: int) -> None:
+        """Record that `done` of at least `items` items have finished."""
+        _, known = self._running.get(id(supply.receiver), (0, 0))
+        self._running[id(supply.receiver)] = (done, max(items, known))
+        self._publish()
+
+    def forget(self, supply: Supply) -> None:
+        """Remove a map that has ended."""
+        self._running.pop(id(supply.receiver), None)
+        self._publish()
+
+    def items_of(self, map_results: MapResults) -> int:
+        """Return the number of items that a running map is known to have, or 0."""
+        return self._running.get(id(map_results), (0, 0))[1]
+
+    def _publish(self) -> None:
+        running = list(self._running.values())
+        self._wakeup.report_progress(
+            sum(done for done, _ in running), sum(all_ for _, all_ in running)
+        )
 
 
 class Workload:
