@@ -1,4 +1,4 @@
 """Utilities, and the limits and defaults that the workers of pools and of clusters share.
 
-It imports only `_native` and `exceptions`.
+It imports only `_native`, `exceptions` and `_stored`.
 """

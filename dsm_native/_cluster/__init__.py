@@ -4,5 +4,6 @@
 - `dashboard`: the live web page
 - `worker`: what runs inside a node or a resident
 
-It imports `_etcd`, `_tasks`, `prometheus` and the layers below those.
+The folder's own modules import `dashboard`, and `worker` and `pools` import those modules. The
+folder imports `_etcd`, `_tasks`, `prometheus` and the layers below those.
 """

@@ -1,5 +1,8 @@
 """Cython bindings of the C core. They are internal: import `dsm_native` instead.
 
+The folder also has the plain Python modules that the bindings need. It imports only `exceptions`,
+and reaches higher layers through `hooks`.
+
 Packages:
     cluster           the handle, the node table, events and verification
     values            the encoding of keys and values
@@ -11,6 +14,8 @@ Packages:
     primitives        locks, barriers, queues, channels and counters
     tasks             mailboxes, batches and payloads
     checkpoints       saving and loading
+    lifetime          the rules for the end of a cluster, in plain Python for the guard
+    sqlite            the connections of `stores.SQLite`
     testing           the protocol cores, for the simulator
 
 Modules that the packages share:
@@ -18,10 +23,15 @@ Modules that the packages share:
     retained            the import finder, which also restores modules that a test has removed
     core.pxd            declarations from the C headers
     free_threading.pxd  what replaces the GIL in a free-threaded build
+    gil.pxd             the rule for when a call releases the GIL
     faults              conversion of core statuses to exceptions, with address_space.py
     waiting             timeouts, waits for keys and process liveness
+    stalls              waits of coroutines for a lock that a stopped process may hold
     forks               fork handlers that also follow a fork by C code
     huge_pages          mappings of shared memory outside a cluster
+    data_limit          the exemption of shared data from `memory_limit`
+    open_items          the queue items that running tasks have not acknowledged
+    weak_set            a weak set that threads may change during an iteration
     parsing             conversion of arguments to plain values
     steady_time         clocks and sleeps that a test cannot replace
     hooks               the calls from these modules to higher layers

@@ -5,5 +5,7 @@
 - `checkpoints`: their copies on disk
 - `health`: failures, losses and statistics
 
-It imports `_values` and the layers below that. It starts no process.
+Each part imports only earlier ones in this order: `attached`, `regions`, `arrays`, `sync`,
+`checkpoints`, `health`, `cache`. The folder imports `_values` and the layers below that. It starts
+no process itself: a write-back cache requests its standby and the guard through `_native/hooks.py`.
 """

@@ -5,5 +5,6 @@
 - `scheduling`: futures, maps and the executor
 - `residents`: actors and detached tasks, which outlive their callers
 
-It imports `_store` and the layers below that.
+Each part imports only those listed before it. The folder imports `_store` and the layers
+below that.
 """

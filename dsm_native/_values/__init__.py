@@ -3,5 +3,5 @@
 - `arrays`: `share` and `zeros`, and the pickling of shared memory by reference
 - `frozen`: `freeze`, frozen files, and the fingerprints of code
 
-It imports `_base` and the layers below that.
+`arrays` does not import `frozen`. The folder imports `_base` and the layers below that.
 """

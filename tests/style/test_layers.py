@@ -7,7 +7,10 @@ import re
 import runpy
 from graphlib import TopologicalSorter
 
-from sources import ROOT, bindings, core, each, python, relative, text, without_comments
+from sources import ROOT, bindings, core, each, found, python, relative, text, without_comments
+from test_public_modules import list_public
+
+import dsm_native as dsm
 
 MAY_INCLUDE = {
     "base": {"base"},
@@ -63,6 +66,13 @@ PYTHON_ORDER = [
     "_guard_actions", "_managers", "mp", "scale", "joblib_backend", "django", "cachelib", "flask",
     "dogpile", "limits", "channels", "socketio", "torch", "_tools", "__main__", "__init__",
 ]  # fmt: skip
+# The parts of the larger folders, low to high. "*" stands for all modules of the folder itself.
+INNER_ORDERS = {
+    "_values": ["arrays", "frozen"],
+    "_store": ["*", "regions", "arrays", "sync", "checkpoints", "health", "cache"],
+    "_tasks": ["shipping", "nodes", "scheduling", "residents"],
+    "_cluster": ["dashboard", "*", "worker", "pools"],
+}
 
 
 def includes(path):
@@ -111,29 +121,30 @@ def test_the_bindings_call_upward_only_through_hooks(path):
     assert not re.search(r"""import_module\(\s*f?["'](?:dsm_native|\.)""", text(path))
 
 
-def test_python_imports_run_one_way():
-    """Also those inside functions, which are there only to start fast."""
-    modules = {module_of(path): imported(path) for path in python() if path.name != "setup.py"}
-    upwards = [
-        f"{module} imports {other}"
-        for module, others in modules.items()
-        for other in others
-        if package_of(other) != package_of(module) and floor(other) >= floor(module)
-    ]
-    assert not upwards, "\n".join(upwards)
-    TopologicalSorter(modules).prepare()  # CycleError names the modules of a circle
+@each(found("dsm_native/**/*.py"))
+def test_python_imports_only_lower_layers(path):
+    """Imports in functions and under `if TYPE_CHECKING:` count too."""
+    module = module_of(path)
+    others = imported(ast.walk(ast.parse(text(path))))
+    assert not [other for other in others if rank(other) > rank(module)]
 
 
-def test_type_only_imports_do_not_point_upward():
-    upwards = [
-        f"{module} imports {node.module}"
-        for path in python()
-        if (module := module_of(path)).startswith("dsm_native.")
-        for node in ast.walk(ast.parse(text(path)))
-        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("dsm_native.")
-        if floor(node.module) > floor(module)
-    ]
-    assert not upwards, "\n".join(upwards)
+@each(found("dsm_native/_etcd/*.py"))
+def test_etcd_names_tasks_only_in_annotations(path):
+    assert "_tasks" not in map(package_of, imported_at_run_time(path))
+
+
+def test_no_imports_form_a_cycle_at_run_time():
+    """Imports in functions count too, because they are there only to start fast."""
+    modules = {module_of(path): imported_at_run_time(path) for path in python()}
+    TopologicalSorter(modules).prepare()  # CycleError names the modules of a cycle
+
+
+def test_only_public_modules_and_two_programs_lack_an_underscore():
+    """Every release finds a cluster's processes by the names of those programs."""
+    entries = {package_of(module_of(path)) for path in found("dsm_native/**/*.py")}
+    plain = {entry for entry in entries if not entry.startswith("_")}
+    assert plain == {*list_public(dsm.__doc__), "node", "resident_main"}
 
 
 def module_of(path):
@@ -144,18 +155,28 @@ def package_of(module):
     return (module.split(".") + ["__init__"])[1]
 
 
-def floor(module):
-    assert package_of(module) in PYTHON_ORDER, f"where does {module} stand? say so in this test"
-    return PYTHON_ORDER.index(package_of(module))
+def rank(module):
+    """Return the position of a module's top-level entry, and that of its part within the entry."""
+    package, parts = package_of(module), module.split(".")
+    assert package in PYTHON_ORDER, f"add {package} to PYTHON_ORDER"
+    if package not in INNER_ORDERS or len(parts) == 2:
+        return PYTHON_ORDER.index(package), -1
+    part = parts[2] if ROOT.joinpath(*parts[:3], "__init__.py").exists() else "*"
+    assert part in INNER_ORDERS[package], f"add the part of {module} to INNER_ORDERS"
+    return PYTHON_ORDER.index(package), INNER_ORDERS[package].index(part)
 
 
-def imported(path):
-    """Our modules that a module needs when it runs."""
+def imported_at_run_time(path):
+    return imported(imports_at_run_time(ast.parse(text(path))))
+
+
+def imported(nodes):
+    """Return our modules that the import statements among the nodes name."""
     names = set()
-    for node in imports_at_run_time(ast.parse(text(path))):
+    for node in nodes:
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
-        elif node.module:
+        elif isinstance(node, ast.ImportFrom) and node.module:
             whole = [f"{node.module}.{alias.name}" for alias in node.names]
             names |= {name if is_module(name) else node.module for name in whole}
     return {name for name in names if name.startswith("dsm_native.")}
