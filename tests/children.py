@@ -6,6 +6,7 @@ order. A child that fails sends its traceback.
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import os
 import signal
@@ -14,6 +15,8 @@ import traceback
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any
+
+import dsm_native as dsm
 
 TIMEOUT_S = 20.0
 
@@ -83,3 +86,15 @@ class Child:
 def forever(send: object) -> None:
     while True:
         time.sleep(60)
+
+
+@contextlib.contextmanager
+def child(target, *args):
+    """Run a forked process, and kill it at the end of the block."""
+    process = dsm.mp.get_context("fork").Process(target=target, args=args)
+    process.start()
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.join()

@@ -10,6 +10,7 @@ import dsm_native as dsm
 FAST_DETECTION = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=600)
 NEVER_SUSPECT = dsm.Detection(heartbeat_ms=20, suspect_ms=600_000, timeout_ms=700_000)
 SUSPECT_ONLY = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=700_000)
+LONG_TIMEOUTS = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)  # default heartbeats
 
 
 def kinds(events: Iterable[dsm.NodeEvent], node: int | None = None) -> list[str]:
@@ -50,3 +51,9 @@ def serving(cluster: dsm.Cluster, node: int, incarnation: int) -> bool:
         event.kind in ready and event.node == node and event.incarnation >= incarnation
         for event in cluster.events()
     )
+
+
+def pins(cluster):
+    """Count the pins of processes that may hold views. A node also pins what it is hashing."""
+    participants = cluster.stats()["participants"]
+    return sum(entry["pins"] for entry in participants if entry["kind"] != "node")

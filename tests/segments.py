@@ -93,3 +93,16 @@ class Segment:
         end = len(self.bytes) if end is None else end
         for at in range(start, end, 1 << 20):
             self.bytes[at : min(at + (1 << 20), end)] = bytes(min(1 << 20, end - at))
+
+
+def outcome(cluster: dsm.Cluster, key: str):
+    """Return the value of a key, or "lost" if no replica has it."""
+    try:
+        return cluster.default.get(key)
+    except dsm.NoReplicasAvailableError:
+        return "lost"
+
+
+def outcomes(cluster: dsm.Cluster, count: int = KEYS) -> list:
+    """Return the outcomes of `key 0`, `key 1` and so on."""
+    return [outcome(cluster, f"key {index}") for index in range(count)]

@@ -30,11 +30,6 @@ from dsm_native._managers.proxy import REGION
 CLEAN = multiprocessing.get_context("forkserver")
 
 
-@pytest.fixture
-def manager(shared):
-    return dsm.Manager(shared)
-
-
 def outcome(call, *arguments):
     """Return the call's result or its exception."""
     try:

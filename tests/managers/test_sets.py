@@ -20,11 +20,6 @@ OPERATORS = ["or_", "and_", "sub", "xor", "eq", "ne", "le", "lt", "ge", "gt"]
 IN_PLACE = ["ior", "iand", "isub", "ixor"]
 
 
-@pytest.fixture
-def manager(shared):
-    return dsm.Manager(shared)
-
-
 def outcome(call, subject):
     try:
         result = call(subject)

@@ -14,6 +14,7 @@ from multiprocessing import managers
 import numpy as np
 import pytest
 from campaigns import choose_seed, length
+from children import child
 from processes import TIMEOUT_S, eventually, run
 from small_shm import run_in_small_memory
 
@@ -33,17 +34,6 @@ def manager():
     with FORK.Manager() as opened:
         spare.require_spare(opened._region)  # now, because some tests count the objects
         yield opened
-
-
-@contextlib.contextmanager
-def child(target, *args):
-    process = FORK.Process(target=target, args=args)
-    process.start()
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.join()
 
 
 def finish(target, *args):

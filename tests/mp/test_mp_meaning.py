@@ -23,12 +23,6 @@ from dsm_native import mp
 FORK = mp.get_context("fork")
 
 
-@pytest.fixture
-def pool():
-    with FORK.Pool(2) as opened:
-        yield opened
-
-
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("part", range(length(1, 4)))

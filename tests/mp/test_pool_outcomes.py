@@ -32,12 +32,6 @@ MAPS = {
 EACH_MAP = pytest.mark.parametrize("run_map", MAPS.values(), ids=MAPS)
 
 
-@pytest.fixture
-def pool():
-    with FORK.Pool(2) as opened:
-        yield opened
-
-
 def log_and_act(log, number):
     with log.open("a") as file:
         file.write(f"{number} ")

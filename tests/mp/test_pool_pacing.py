@@ -23,12 +23,6 @@ GATES = []  # forked workers inherit them
 
 
 @pytest.fixture
-def pool():
-    with FORK.Pool(2) as opened:
-        yield opened
-
-
-@pytest.fixture
 def executor():
     with FORK.ProcessPoolExecutor(2) as opened:
         yield opened

@@ -20,12 +20,6 @@ SIZE = 1 << 20
 RETAINED = []
 
 
-@pytest.fixture
-def pool():
-    with FORK.Pool(2) as opened:
-        yield opened
-
-
 class Model:
     pickles = 0
 

@@ -15,12 +15,6 @@ from dsm_native import mp
 FORK = mp.get_context("fork")
 
 
-@pytest.fixture
-def pool():
-    with FORK.Pool(2) as opened:
-        yield opened
-
-
 @pytest.fixture(params=["imap", "imap_unordered", "map"])
 def stream(request):
     with (FORK.ProcessPoolExecutor if request.param == "map" else FORK.Pool)(2) as opened:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import contextlib
 import itertools
 import multiprocessing.queues
 import os
@@ -22,6 +21,7 @@ from queue import Empty, Full
 import numpy as np
 import pytest
 from campaigns import SAMPLED
+from children import child
 from processes import TIMEOUT_S, eventually, run
 
 from dsm_native import WorkerLostError, mp
@@ -38,18 +38,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def draw():
     print("seed", SEED)
     return random.Random(SEED)
-
-
-@contextlib.contextmanager
-def child(target, *args):
-    """Run a forked process, and kill it at the end of the block."""
-    process = mp.get_context("fork").Process(target=target, args=args)
-    process.start()
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.join()
 
 
 def run_file(folder, source, *arguments):

@@ -10,8 +10,9 @@ from collections.abc import Hashable, Mapping, Sequence
 from random import Random
 from typing import Any
 
-from logged_commit_invariants import Atomicity, NonBlocking, TransactionClient
+from logged_commit_invariants import Atomicity, NonBlocking
 from trial import Finally, Outcome, Trial, outcome_of
+from two_phase_invariants import TransactionClient
 
 from dsm_native._native.testing.two_phase import DecisionWord, Options
 from dsm_native.testing.faults import Fault, random_plan

@@ -65,11 +65,6 @@ def fill(cluster):
     cluster.array("number", (), "i8").fill(7)
 
 
-@pytest.fixture
-def path(tmp_path):
-    return str(tmp_path / "checkpoints")
-
-
 @pytest.mark.parametrize("nodes", [1, 2, 5])
 @pytest.mark.sampled(1)
 def test_a_directory_holds_objects_arrays_and_versions(path, nodes):

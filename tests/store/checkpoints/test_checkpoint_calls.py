@@ -20,11 +20,6 @@ from dsm_native._cluster.restore import verify
 from dsm_native._store.checkpoints import directory, timer
 
 
-@pytest.fixture
-def path(tmp_path):
-    return str(tmp_path / "checkpoints")
-
-
 def test_concurrent_checkpoints_to_one_directory_wait_for_each_other(path):
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         for i in range(200):

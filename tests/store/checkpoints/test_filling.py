@@ -7,7 +7,7 @@ import time
 
 import pytest
 from processes import eventually, started
-from segments import KEYS, Segment, create_filled_cluster, needle, value_of
+from segments import KEYS, Segment, create_filled_cluster, needle, outcome, outcomes, value_of
 
 import dsm_native as dsm
 
@@ -19,17 +19,6 @@ def flip(cluster: dsm.Cluster, indices) -> list[str]:
         hits = [segment.flip_all(needle(index)) for segment in segments]
         assert any(hits)
     return [f"key {index}" for index in indices]
-
-
-def outcome(cluster: dsm.Cluster, key: str):
-    try:
-        return cluster.default.get(key)
-    except dsm.NoReplicasAvailableError:
-        return "lost"
-
-
-def outcomes(cluster: dsm.Cluster) -> list:
-    return [outcome(cluster, f"key {index}") for index in range(KEYS)]
 
 
 def test_lost_values_are_restored(tmp_path):

@@ -11,7 +11,7 @@ import warnings
 
 import pytest
 from processes import await_idle, environment, eventually
-from segments import SMALL, Segment
+from segments import SMALL, Segment, outcome, outcomes
 
 import dsm_native as dsm
 
@@ -42,17 +42,6 @@ def flip(cluster: dsm.Cluster, indices) -> list[str]:
 
 def zero(cluster: dsm.Cluster, node: int) -> None:
     Segment(cluster.name, node).zero()
-
-
-def outcome(cluster: dsm.Cluster, key: str):
-    try:
-        return cluster.default.get(key)
-    except dsm.NoReplicasAvailableError:
-        return "lost"
-
-
-def outcomes(cluster: dsm.Cluster) -> list:
-    return [outcome(cluster, f"key {index}") for index in range(KEYS)]
 
 
 def kinds(cluster: dsm.Cluster) -> list[str]:
@@ -126,9 +115,9 @@ def test_without_the_owner_a_node_performs_the_recovery(name, tmp_path):
             zero(cluster, 1)
             flip(cluster, [i for i in range(KEYS) if outcome(cluster, f"key {i}") != "lost"][:9])
             eventually(
-                lambda: outcomes(cluster).count("lost") == 0 and not cluster.lost(), "filled"
+                lambda: outcomes(cluster, KEYS).count("lost") == 0 and not cluster.lost(), "filled"
             )
-            assert outcomes(cluster) == [value_of(index) for index in range(KEYS)]
+            assert outcomes(cluster, KEYS) == [value_of(index) for index in range(KEYS)]
         finally:
             subprocess.run([sys.executable, "-m", "dsm_native", "stop", name], check=True)
 

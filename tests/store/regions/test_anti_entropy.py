@@ -19,16 +19,10 @@ from dsm_native._tools.cli.top import region_lines
 LOG_SLOTS = 1024
 
 
-@pytest.fixture(scope="module")
-def shared_cluster():
-    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def cluster(shared_cluster):
-    yield shared_cluster
-    shared_cluster.links.heal()
+def cluster(faulty):
+    yield faulty
+    faulty.links.heal()
 
 
 @pytest.fixture

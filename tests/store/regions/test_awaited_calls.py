@@ -11,21 +11,14 @@ from types import SimpleNamespace
 
 import pytest
 from coroutines import finish_at_once, start_waiting
-from processes import TIMEOUT_S, eventually, expect_line, fresh_name, started
+from members import LONG_TIMEOUTS
+from processes import TIMEOUT_S, eventually, expect_line, started
 from stopped_holder import HOLDER, stopped_holder
 
 import dsm_native as dsm
 from dsm_native._native.waiting import busy_lines, version_of
 from dsm_native._store.regions import call_threads
 from dsm_native._store.regions.call_threads import THREADS, CallThreads
-
-NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
-
-
-@pytest.fixture(scope="module")
-def linked():
-    with dsm.Cluster(nodes=3, name=fresh_name(), faults=True, detection=NEVER) as cluster:
-        yield cluster
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +62,7 @@ def test_puts_behind_a_stopped_writer_retain_their_order_and_values(name, settin
         await later
 
     before = {*threading.enumerate()}
-    with dsm.Cluster(nodes=1, name=name, stripes=1, detection=NEVER) as cluster:
+    with dsm.Cluster(nodes=1, name=name, stripes=1, detection=LONG_TIMEOUTS) as cluster:
         region = cluster.region("region", **settings)
         region.update(a=0, d=0)
         with stopped_holder(cluster) as holder:
@@ -86,7 +79,7 @@ def test_puts_behind_a_stopped_writer_retain_their_order_and_values(name, settin
 
 
 def test_cache_write_behind_a_running_writer_lets_no_other_task_run(name):
-    with dsm.Cluster(nodes=1, name=name, stripes=1, detection=NEVER) as cluster:
+    with dsm.Cluster(nodes=1, name=name, stripes=1, detection=LONG_TIMEOUTS) as cluster:
         cache = cluster.cache("cache")
         with started(HOLDER, name) as holder:
             expect_line(holder, "ready")

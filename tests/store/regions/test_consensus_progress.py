@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from campaigns import choose_seed
 from consensus_damage import corrupt_control
+from members import LONG_TIMEOUTS
 from processes import ROOT, TIMEOUT_S, eventually, stop
 
 import dsm_native as dsm
@@ -23,7 +24,6 @@ from dsm_native.testing import NOTHING, Outputs
 
 SYNOD = "custom_protocol:Synod"
 PROTOCOLS = ("raft", "paxos", "two_phase_commit", SYNOD)
-NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
 LONG = os.environ.get("DSM_LONG") == "1"
 TWO_ELECTION_TIMEOUTS_S = 1.2
 LOAD = """import sys, dsm_native as dsm
@@ -65,7 +65,7 @@ def test_a_stopped_member_never_halts_the_others(protocol):
     seed = choose_seed()
     print("seed", seed)
     chance, waits = random.Random(seed), []
-    with dsm.Cluster(nodes=3, faults=True, detection=NEVER) as cluster:
+    with dsm.Cluster(nodes=3, faults=True, detection=LONG_TIMEOUTS) as cluster:
         region = cluster.region("r", protocol=protocol)
         load = subprocess.Popen([sys.executable, "-c", LOAD, cluster.name])
         try:
@@ -109,7 +109,7 @@ def test_three_writers_are_decided_on_slow_links(delay_ms):
 
 
 def test_raft_elects_a_leader_on_slow_links():
-    with dsm.Cluster(nodes=3, stripes=16, faults=True, detection=NEVER) as cluster:
+    with dsm.Cluster(nodes=3, stripes=16, faults=True, detection=LONG_TIMEOUTS) as cluster:
         region = cluster.region("r", protocol="raft")
         region["key"] = 0
         leader = region.status().leader or 0

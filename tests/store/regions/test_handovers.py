@@ -20,9 +20,8 @@ MS = 150  # of all links, so that nothing arrives by chance
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
-        yield cluster
+def cluster(faulty):
+    return faulty
 
 
 @pytest.fixture

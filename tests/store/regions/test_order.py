@@ -9,6 +9,7 @@ import time
 
 import numpy as np
 import pytest
+from members import LONG_TIMEOUTS
 from processes import ROOT, TIMEOUT_S, eventually, expect_line, fresh_name, run, started, stop
 
 import dsm_native as dsm
@@ -16,7 +17,6 @@ from dsm_native._store.regions.sessions import SessionClocks
 
 PROTOCOLS = ("raft", "paxos", "two_phase_commit", "custom_protocol:Synod")
 KEYS = 30_000  # far more than a log holds
-NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
 on_read = []
 
 
@@ -24,7 +24,9 @@ on_read = []
 def linked():
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(ROOT / "examples"))
-        with dsm.Cluster(nodes=3, name=fresh_name(), faults=True, detection=NEVER) as cluster:
+        with dsm.Cluster(
+            nodes=3, name=fresh_name(), faults=True, detection=LONG_TIMEOUTS
+        ) as cluster:
             yield cluster
 
 

@@ -8,19 +8,12 @@ import pickle
 import signal
 
 import pytest
-from processes import TIMEOUT_S, fresh_name, stop
+from processes import TIMEOUT_S, stop
 
 import dsm_native as dsm
 from dsm_native import exceptions
 
-NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
 BRIEF_S = 0.05
-
-
-@pytest.fixture(scope="module")
-def linked():
-    with dsm.Cluster(nodes=3, name=fresh_name(), faults=True, detection=NEVER) as cluster:
-        yield cluster
 
 
 @pytest.fixture(autouse=True)

@@ -18,9 +18,8 @@ HELD_MS = 50_000  # a delay that ends when the test heals the link
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
-        yield cluster
+def cluster(faulty):
+    return faulty
 
 
 @pytest.fixture(autouse=True)

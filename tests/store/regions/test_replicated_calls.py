@@ -20,9 +20,8 @@ LOG_SLOTS = 1024
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
-        yield cluster
+def cluster(faulty):
+    return faulty
 
 
 @pytest.fixture(params=["sequential", *UNORDERED])

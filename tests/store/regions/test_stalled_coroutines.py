@@ -14,6 +14,7 @@ from functools import partial
 import pytest
 from children import Child
 from coroutines import start_waiting
+from members import LONG_TIMEOUTS
 from processes import TIMEOUT_S, eventually, fresh_name
 from stopped_holder import stop_inside
 
@@ -29,14 +30,13 @@ from dsm_native._native.stalls import (
 from dsm_native._store.cache import batches
 from dsm_native._store.regions import sessions
 
-NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
 LARGE = bytes(1 << 17)
 
 
 @pytest.fixture(scope="module")
 def single():
     """A cluster in which every write needs the same lock."""
-    options = {"stripes": 1, "detection": NEVER, "lock_timeout": TIMEOUT_S}
+    options = {"stripes": 1, "detection": LONG_TIMEOUTS, "lock_timeout": TIMEOUT_S}
     with dsm.Cluster(nodes=1, name=fresh_name(), **options) as cluster:
         yield cluster
     assert not stalled_lines
@@ -256,7 +256,7 @@ def test_release_in_a_full_store_awaits_the_replicas_outside_the_loop(name, monk
         assert not lock.locked()
 
     monkeypatch.setattr(sessions, "_record_handover", refuse)
-    with dsm.Cluster(nodes=2, name=name, faults=True, detection=NEVER) as cluster:
+    with dsm.Cluster(nodes=2, name=name, faults=True, detection=LONG_TIMEOUTS) as cluster:
         region, lock = cluster.region("region", consistency="causal"), cluster.lock("lock")
         cluster.links.partition([0], [1])
         lock.acquire()

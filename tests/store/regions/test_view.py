@@ -10,6 +10,7 @@ import struct
 import numpy as np
 import pytest
 from children import Child
+from members import pins
 from processes import eventually, run
 
 import dsm_native as dsm
@@ -19,12 +20,6 @@ LARGE = 1 << 20
 
 def used_bytes(cluster):
     return sum(node.bytes for node in cluster.nodes)
-
-
-def pins(cluster):
-    """Count the pins of processes that may hold views. A node also pins what it is hashing."""
-    participants = cluster.stats()["participants"]
-    return sum(entry["pins"] for entry in participants if entry["kind"] != "node")
 
 
 def test_a_view_of_bytes_is_a_read_only_memoryview(region):

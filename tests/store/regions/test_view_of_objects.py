@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+from members import pins
 from segments import SMALL, Segment
 
 import dsm_native as dsm
@@ -58,11 +59,6 @@ def assert_equal(first, second):
         assert first.equals(second)
     else:
         np.testing.assert_equal(first, second)
-
-
-def pins(cluster):
-    participants = cluster.stats()["participants"]
-    return sum(entry["pins"] for entry in participants if entry["kind"] != "node")
 
 
 @pytest.mark.parametrize("kind", VALUES)

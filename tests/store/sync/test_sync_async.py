@@ -7,15 +7,9 @@ import signal
 
 import pytest
 from children import Child
-from corners import Corner
 from processes import run
 
 import dsm_native as dsm
-
-
-@pytest.fixture
-def corner(shared):
-    return Corner(shared)
 
 
 async def one_by_one(cluster):

@@ -14,15 +14,9 @@ import time
 import psutil
 import pytest
 from children import Child
-from corners import Corner
 from processes import environment, eventually
 
 import dsm_native as dsm
-
-
-@pytest.fixture
-def corner(shared):
-    return Corner(shared)
 
 
 def test_a_lock_excludes_processes(corner):

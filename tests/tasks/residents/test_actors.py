@@ -22,12 +22,6 @@ TIMEOUT_S = 60
 
 
 @pytest.fixture(scope="module")
-def one():
-    with dsm.Cluster(nodes=1) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
 def journal(one):
     return one.actor(Journal, name="journal")
 

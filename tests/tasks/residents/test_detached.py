@@ -45,12 +45,6 @@ cluster.close()
 """
 
 
-@pytest.fixture(scope="module")
-def one():
-    with dsm.Cluster(nodes=1) as cluster:
-        yield cluster
-
-
 def test_a_buffered_map_reads_only_as_far_as_its_buffer(one):
     jobs, numbers = one.executor(detach=True), iter(range(6))
     results = jobs.map(pow, numbers, [2] * 9, buffersize=2)

@@ -58,3 +58,12 @@ def guard(log, label, function, arguments, settings):
     outcome = future.exception() or future.result()
     note(log, "end", label)
     return label, outcome
+
+
+def first_after(flag, value):
+    """Return the value as soon as the file `flag` exists."""
+    deadline = time.monotonic() + 20
+    while not os.path.exists(flag):
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+    return value

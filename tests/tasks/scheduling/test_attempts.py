@@ -20,12 +20,6 @@ def log(tmp_path):
     return str(tmp_path / "log")
 
 
-@pytest.fixture(scope="module")
-def single():
-    with dsm.Cluster(nodes=1) as cluster:
-        yield cluster
-
-
 def await_start(log, label):
     eventually(lambda: pids_of(log, label), f"{label} starts")
     return pids_of(log, label)[0]

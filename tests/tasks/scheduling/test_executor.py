@@ -12,6 +12,7 @@ from concurrent import futures
 from functools import partial
 
 import pytest
+from logged_calls import first_after
 from members import await_idle_nodes
 from processes import TIMEOUT_S, eventually
 
@@ -34,14 +35,6 @@ def fail(text):
 
 def sleep_then(seconds, value):
     time.sleep(seconds)
-    return value
-
-
-def first_after(flag, value):
-    deadline = time.monotonic() + 20
-    while not os.path.exists(flag):
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
     return value
 
 

@@ -15,12 +15,6 @@ from processes import TIMEOUT_S
 import dsm_native as dsm
 
 
-@pytest.fixture(scope="module")
-def single():
-    with dsm.Cluster(nodes=1, stripes=16) as cluster:
-        yield cluster
-
-
 def count_and_die(key):
     dsm.current().default.add(key)
     os._exit(3)

@@ -16,12 +16,6 @@ from processes import TIMEOUT_S, eventually, run
 import dsm_native as dsm
 
 
-@pytest.fixture(scope="module")
-def single():
-    with dsm.Cluster(nodes=1, stripes=16) as cluster:
-        yield cluster
-
-
 @pytest.fixture
 def enter(tmp_path, monkeypatch):
     def enter_stage(stage):

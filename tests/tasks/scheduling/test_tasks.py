@@ -11,6 +11,7 @@ from concurrent import futures
 
 import numpy as np
 import pytest
+from logged_calls import first_after
 from processes import await_idle, eventually, run
 
 import dsm_native as dsm
@@ -24,14 +25,6 @@ def add(a, b=0, *, c=0):
 
 def fail(text):
     raise LookupError(text)
-
-
-def first_after(flag, value):
-    deadline = time.monotonic() + 20
-    while not os.path.exists(flag):
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-    return value
 
 
 def test_lambdas_closures_and_their_references_are_never_stale(shared):

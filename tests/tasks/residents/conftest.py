@@ -1,0 +1,14 @@
+"""Fixtures for the tests of actors and detached tasks."""
+
+from __future__ import annotations
+
+import pytest
+
+import dsm_native as dsm
+
+
+@pytest.fixture(scope="module")
+def one():
+    """A cluster with one node, shared by the tests of a module."""
+    with dsm.Cluster(nodes=1) as cluster:
+        yield cluster
