@@ -9,10 +9,12 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dsm_native._base import stale_segments
+from dsm_native._base.background import list_failures
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
+from dsm_native._cluster.maintenance import Maintenance
 from dsm_native._cluster.residents import has_residents
 from dsm_native._native.cluster.census import list_records, measure_objects
 from dsm_native._native.cluster.check import counters
@@ -34,9 +36,6 @@ from dsm_native._store.sync import channels, queues
 from dsm_native._tasks.nodes.lifetimes import LINGER_MAX_S
 from dsm_native.exceptions import DSMError
 
-if TYPE_CHECKING:
-    from dsm_native._cluster.cluster import Cluster
-
 _REPLICA = re.compile(OWN_REGIONS + r"replica\.(\d+)\.\d+")  # with the number of its region
 _STORE_FILE = "store file"  # its key among the names of segments
 # The uses of hidden regions, by the starts of their names. The first match applies.
@@ -52,7 +51,7 @@ _HIDDEN_USES = {
 }
 
 
-def take_inventory(cluster: Cluster) -> dict[str, Any]:
+def take_inventory(cluster: Maintenance) -> dict[str, Any]:
     """See `Cluster.stats`."""
     handle, regions = cluster._handle, cluster._all_regions()
     participants, files = handle.participants(), stale_segments.measure_files(handle.name)
@@ -82,7 +81,7 @@ def take_inventory(cluster: Cluster) -> dict[str, Any]:
         **shared_by_name(cluster.default, participants),
         "channels": {name: _describe_channel(*state) for _, _, name, state in records if state},
         "primitives": dict(Counter(kind for _, kind, _, _ in records)),
-        **cluster._resident_stats(),
+        **_describe_residents(handle),
         "queued_detached_tasks": _list_queued_tasks(handle),
         "recovery": counters(handle),
     }
@@ -106,6 +105,16 @@ def _describe_caches(handle: Handle) -> dict[str, dict[str, Any]]:
                 "max_bytes": None if counts_entries else limit,
             }
     return usage
+
+
+def _describe_residents(handle: Handle) -> dict[str, Any]:
+    failures = {"background_failures": list_failures(handle)}
+    if not has_residents(handle):
+        tasks = {"queued": 0, "running": [], "results": 0}
+        return {"actors": [], "detached_tasks": tasks, **failures}
+    from dsm_native._tasks.residents.upkeep import describe
+
+    return describe(handle) | failures
 
 
 def _list_queued_tasks(handle: Handle) -> list[dict[str, str]]:

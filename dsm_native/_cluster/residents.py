@@ -212,17 +212,6 @@ class Residents(ClusterState):
             raise ClosedError(f"cannot {operation}: cluster {handle.name!r} is closed")
         return handle
 
-    def _resident_stats(self) -> dict[str, Any]:
-        from dsm_native._base.background import list_failures
-
-        failures = {"background_failures": list_failures(self._handle)}
-        if not has_residents(self._handle):
-            tasks = {"queued": 0, "running": [], "results": 0}
-            return {"actors": [], "detached_tasks": tasks, **failures}
-        from dsm_native._tasks.residents.upkeep import describe
-
-        return describe(self._handle) | failures
-
     def _has_detached_tasks(self) -> bool:
         """Return whether detached tasks are unfinished. Their keepers are alive afterwards."""
         if not has_residents(self._handle):
