@@ -1,7 +1,11 @@
 # Assertions for the scenarios. A scenario that sources this file stops at its first failed command.
 set -Eeuo pipefail
 trap 'echo "FAILED: ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND" >&2' ERR
-trap '[ $? = 0 ] || journalctl -b -q -n 60 --no-pager' EXIT
+describe_guest() {
+  journalctl -b -q -n 60 --no-pager
+  ps -N --ppid 2 -ww -o pid,ppid,stat,etimes,times,args # without the kernel's threads
+}
+trap '[ $? = 0 ] || describe_guest' EXIT
 
 # expect DESCRIPTION OUTPUT COMMAND...: the command must succeed and print that output.
 expect() {

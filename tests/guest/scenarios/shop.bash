@@ -33,7 +33,7 @@ test_restart() {
   expect_orders "a restart keeps the last writes" 100
 }
 
-# The commands are those of docs/backups.md.
+# The commands are those of docs/saving.md.
 test_backup() {
   back_up /var/backups/shop.tar
   expect "the service continues after a backup" 200 request add

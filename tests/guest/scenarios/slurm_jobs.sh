@@ -1,4 +1,5 @@
-# An ordinary user submits the scripts of docs/batch-jobs.md: an array, a canceled job, a long map and ranks.
+# An ordinary user submits the scripts of docs/machines.md: an array, a canceled job, a long map and
+# ranks.
 # cpus: 2
 . ./checks.bash
 start_slurm
@@ -6,9 +7,15 @@ cd "$(as_user mktemp -d)"
 mkdir -p .venv/bin
 ln -s /usr/bin/python3 .venv/bin/python
 echo "PATH=$PWD/.venv/bin:\$PATH" >.venv/bin/activate
-awk '/^```/ { name = $0 == "```sh" ? (count++ ? "sweep.sh" : "map.sh") : ""; next }
-  name { print >name }' /job/docs/batch-jobs.md
-sed -n '/^## One copy/,/^```$/p' /job/docs/batch-jobs.md | sed '1,/^```/d;$d' >train.py
+
+# Prints the only block of code on the page that contains the text.
+print_example() { # TEXT
+  awk -v RS='```[a-z]*\n' -v text="$1" 'NR % 2 == 0 && index($0, text) { printf "%s", $0; count++ }
+    END { exit count != 1 }' /job/docs/machines.md
+}
+print_example "python resume_map.py" >map.sh
+print_example "python sweep.py" >sweep.sh
+print_example "def load_samples" >train.py
 
 submit() { as_user sbatch --parsable --cpus-per-task=1 --mem=600M "$@"; }
 is_idle() { [ -z "$(squeue --noheader)" ]; }
