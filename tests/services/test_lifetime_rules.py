@@ -164,7 +164,7 @@ def test_offsets_match_the_core():
         values[f"offsetof({slot}, {field})"] = offset % 256
     for constant in ("CONTROL_MAGIC", "DETACHED", "STATE_STOPPING"):
         values[f"DSM_{constant}"] = getattr(header, constant)
-    for lock in ("KEEPING", "IN_CHARGE", "GUARDED"):
+    for lock in ("KEEPING", "STARTING", "IN_CHARGE", "GUARDED"):
         values[f"DSM_FILE_LOCK_{lock}"] = getattr(header, lock)
     source = '#include "mem/layout.h"\n#include "node/file_locks.h"\n'
     source += "".join(f'_Static_assert({key} == {values[key]}u, "{key}");\n' for key in values)

@@ -30,7 +30,7 @@ FIELDS = {
 }
 CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")
 DETACHED, STATE_STOPPING = 0x58E1934D, 0x74C70E9B
-KEEPING, IN_CHARGE, GUARDED = 0, 64, 67  # csrc/node/file_locks.h
+KEEPING, STARTING, IN_CHARGE, GUARDED = 0, 1, 64, 67  # csrc/node/file_locks.h
 SLOTS_OFFSET, SLOTS_MAX = 4096, 1289
 SLOT = struct.Struct("III4xQ104x")
 # The rest of the header's page: a checksum and the schedule's directory, padded with zeros.

@@ -17,7 +17,7 @@ from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._base.restart import Restarts, find_ready_pids
 from dsm_native._base.stale_segments import FOLDER, MP_PRIVATE, control_of
 from dsm_native._base.threads import importing
-from dsm_native._base.unit import GUARD, find_unit
+from dsm_native._base.unit import GUARD, find_unit, is_locked
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import (
@@ -31,6 +31,7 @@ from dsm_native._native.cluster.members import (
 )
 from dsm_native._native.cluster.nodes import node_table, worker_table
 from dsm_native._native.hooks import resolve
+from dsm_native._native.lifetime.header import IN_CHARGE, STARTING
 from dsm_native._native.lifetime.header import LINGER_MAX_S as LINGER_MAX_S
 from dsm_native._store import attached
 from dsm_native._store.checkpoints.schedule import has_schedule
@@ -97,6 +98,14 @@ def ensure_nodes(handle: Handle) -> None:
         _ensure_nodes(handle)
 
 
+def _is_node_starting(handle: Handle) -> bool:
+    """Return whether a first node has yet to join. `begin_nodes` would fork to find that out."""
+    try:
+        return is_locked(handle.descriptor, STARTING, IN_CHARGE - STARTING)
+    except OSError:  # the program has closed all descriptors
+        return False
+
+
 def _ensure_nodes(handle: Handle) -> None:
     if not nodes_due(handle) or not may_start(handle, is_awaited=True):
         return
@@ -106,7 +115,7 @@ def _ensure_nodes(handle: Handle) -> None:
     if ready_pids - starts.ready_pids:
         restarts.record_exit(was_ready=True)
         starts.ready_pids, starts.next_at = ready_pids, 0.0
-    if time.monotonic() < starts.next_at:
+    if time.monotonic() < starts.next_at or _is_node_starting(handle):
         return
     words = note_command(handle, environment_of(handle))
     if restarts.has_given_up:

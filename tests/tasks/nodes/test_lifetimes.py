@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from unittest import mock
 
 import psutil
 import pytest
@@ -12,6 +13,7 @@ from children import Child
 from processes import eventually, kill_nodes, node_pids, run
 
 import dsm_native as dsm
+from dsm_native._tasks.nodes import lifetimes
 from dsm_native._tasks.nodes.lifetimes import ensure_nodes
 
 DETACHED = """
@@ -67,6 +69,22 @@ def test_concurrent_processes_start_each_node_once(name, nodeless):
     finally:
         signal.signal(signal.SIGCHLD, before)
     assert nodeless["k"] == "still there"
+
+
+def test_client_does_not_fork_while_the_first_node_is_starting(name, tmp_path, monkeypatch):
+    gate = tmp_path / "gate"
+    os.mkfifo(gate)
+    delayed = ["/bin/sh", "-c", 'read line <"$0"; exec "$@"', str(gate), *lifetimes.command()]
+    begin_nodes = mock.Mock(wraps=lifetimes.begin_nodes)
+    monkeypatch.setattr(lifetimes, "command", lambda: delayed)
+    monkeypatch.setattr(lifetimes, "begin_nodes", begin_nodes)
+    monkeypatch.setattr(lifetimes, "POLL_S", 0)
+    with dsm.open(name, nodes=1) as cluster:
+        for _ in range(20):
+            ensure_nodes(cluster._handle)
+        gate.write_text("\n")
+        eventually(lambda: serving(cluster), "the node serves")
+    assert begin_nodes.call_count == 1
 
 
 def test_process_that_starts_a_node_gets_no_child_and_no_signal(name, nodeless):
