@@ -174,11 +174,11 @@ def _identity(function: Callable[..., Any], variant: str) -> str:
 
 def _watch(*fingerprints: Fingerprint) -> Bindings:
     functions = tuple(it for code in fingerprints for it in code.functions)
-    bindings = Bindings({}, {}, None, functions)
+    bindings: Bindings | None = None
     for owner, values in (it for code in fingerprints for it in code.bindings.values()):
         expected = {name: _MISSING if it is ABSENT else it for name, it in values.items()}
-        bindings = Bindings(owner, expected, bindings)
-    return bindings
+        bindings = Bindings(owner, expected, bindings, () if bindings else functions)
+    return bindings or Bindings({}, {}, None, functions)
 
 
 def _read_parameters(function: Callable[..., Any]) -> Parameters:
@@ -225,6 +225,10 @@ class _Keys:
         recorded = self._record(variant, partial(subject.find_earlier_variant, code))
         self.prefix = recorded or _identity(subject.function, variant)
         self.is_recorded = recorded is not None
+        self._start, self._normalize = self.prefix, self.parameters.normalize
+        if (key := subject.key) is not None:
+            self._start += ":"
+            self._normalize = lambda arguments, named: ((key(*arguments, **named),), {})
         self.is_bound = False  # whether the native path uses these keys
         # With the functions and classes among the arguments: the prefix, and their bindings.
         self._extended: dict[tuple[Any, ...], tuple[str | None, Bindings | None]] = {}
@@ -240,22 +244,17 @@ class _Keys:
 
     def find(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> str | None:
         """Return the key of a call, or None if the cluster has no space to record its variant."""
+        arguments, named = self._normalize(arguments, named)
+        if self.is_recorded and (simple := call_key(self._start, arguments, named)):
+            return simple
         definitions: dict[Any, None] = {}
-        key = self._describe(arguments, named, definitions)
+        key = _key(self._start, arguments, named, definitions)
         if not definitions or self._subject.version is not None:
             return key if self.is_recorded else None
         prefix, bindings = self._extended.get(found := tuple(definitions), _UNKNOWN)
         if bindings is None or not bindings.are_current():
             prefix = self._extend(found)
         return prefix and prefix + key[len(prefix) :]
-
-    def _describe(
-        self, arguments: tuple[Any, ...], named: dict[str, Any], definitions: dict[Any, None]
-    ) -> str:
-        if (key := self._subject.key) is not None:
-            return _key(f"{self.prefix}:", (key(*arguments, **named),), {}, definitions)
-        arguments, named = self.parameters.normalize(arguments, named)
-        return _key(self.prefix, arguments, named, definitions)
 
     def _extend(self, definitions: tuple[Any, ...]) -> str | None:
         package = str(self._subject.function.__module__).partition(".")[0]
@@ -271,7 +270,7 @@ class _Keys:
     def list_all(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> list[str]:
         """Return the keys of a call under every variant."""
         name, length = self.prefix.rpartition("@")[0], len(self.prefix)
-        call = self._describe(arguments, named, {})[length:]
+        call = _key(self._start, *self._normalize(arguments, named))[length:]
         if (variants := list_variants(self.cache, name)) is not None:
             return [f"{name}@{variant}{call}" for variant in variants]
         return [key for key in self.cache._stored_keys(f"{name}@") if key[length:] == call]
@@ -439,10 +438,15 @@ def _memoized(
         if (found := call_natively(arguments, named)) is not _MISSING:
             return found
         keys = subject.get_keys(cache := place.open())
-        if not keys.is_bound and key_function is None and keys.is_recorded:
+        if not keys.is_bound and keys.is_recorded:
             calls.bind(cache, keys.prefix, function, ttl, fresh, keys.parameters, keys.bindings)
             keys.is_bound = True
         if (key := keys.find(arguments, named)) is None:
+            return function(*arguments, **named)
+        return cache._get_or_call(key, function, arguments, named, ttl, fresh)
+
+    def keyed(*arguments: Any, **named: Any) -> Any:  # `key=` has no native path
+        if (key := subject.get_keys(cache := place.open()).find(arguments, named)) is None:
             return function(*arguments, **named)
         return cache._get_or_call(key, function, arguments, named, ttl, fresh)
 
@@ -467,9 +471,8 @@ def _memoized(
         cache = place.open()
         cache.invalidate(*subject.get_keys(cache).list_all(arguments, named))
 
-    wrapper = functools.wraps(function)(
-        awaited if inspect.iscoroutinefunction(function) else called
-    )
+    plain = called if key_function is None else keyed
+    wrapper = functools.wraps(function)(awaited if inspect.iscoroutinefunction(function) else plain)
     for method in (cache_info, cache_clear, cache_invalidate):
         method.__doc__ = getattr(Memoized, method.__name__).__doc__
         setattr(wrapper, method.__name__, method)
