@@ -257,13 +257,16 @@ class Tasks(Data):
                 item's index in a note.
         """
         submitter = self._shared_submitter(retries, task_timeout)
-        from dsm_native._base.progress import open_progress
         from dsm_native._tasks.scheduling.maps import lazy_supply, run_map
 
         iterables = (items, *more_items)
         total = min(map(length_hint, iterables))
         supply = lazy_supply(submitter, function, iterables, bool(progress), return_exceptions)
         on_failure = "return" if return_exceptions else "raise"
+        if progress is None:  # the import and the `with` block would slow a short map
+            return run_map(submitter, supply, total, None, on_failure)
+        from dsm_native._base.progress import open_progress
+
         with open_progress(progress, total) as advance:
             return run_map(submitter, supply, total, advance, on_failure)
 

@@ -59,7 +59,7 @@ class Supervisor(NodeStatus):
     def no_node_left(self) -> bool:
         """Return whether no node has a process or will get one."""
         for worker in self.workers:  # noqa: SIM110 - called for each task
-            if not worker.given_up:
+            if worker.process is not None or not worker.given_up:
                 return False
         return True
 

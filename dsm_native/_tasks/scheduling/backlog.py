@@ -54,7 +54,8 @@ class Backlog:
 
     def add(self, task: Task) -> None:
         """Queue a new task."""
-        self._queue_of(task).append(task)
+        queue = self.common if task.node < 0 and not task.depth else self._queue_of(task)
+        queue.append(task)
 
     def add_to_lane(self, lane: Lane, task: Task) -> None:
         """Queue a new task behind the others of its lane."""

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from dsm_native._tasks.scheduling.submitter import Submitter
 
 Result = TypeVar("Result")
+_UNFINISHED = "PENDING", "RUNNING"
 
 
 class FailedInput(NamedTuple):
@@ -315,7 +316,7 @@ class TaskFuture(LazyFuture[Result]):
 
     def done(self) -> bool:
         """Return whether the task has finished or was cancelled."""
-        return self._state not in ("PENDING", "RUNNING")  # set after the outcome, so no lock
+        return self._state not in _UNFINISHED  # set after the outcome, so no lock
 
     def running(self) -> bool:
         """Return whether a node has started the task and not finished it."""
@@ -323,7 +324,7 @@ class TaskFuture(LazyFuture[Result]):
         return not self.done() and task is not None and self._scheduler.running(task)
 
     def _await(self, timeout: Duration | None) -> None:
-        if not self.done():
+        if self._state in _UNFINISHED:
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
             try:
                 if not self._scheduler.wait_until(self.done, optional_timeout(timeout), sleepers):

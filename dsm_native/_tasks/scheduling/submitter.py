@@ -159,8 +159,10 @@ class Submitter:
         ):
             function = Counted(function, self.settings.max_tasks_per_child)
         entry = function if type(function) is Function else functions.entry(function, mapped)
-        self.scheduler.release_unused()
-        self.scheduler.follow(entry)
+        scheduler = self.scheduler
+        if scheduler.functions.gone or scheduler.payloads._unreferenced:  # `pump` does the rest
+            scheduler.release_unused()
+        scheduler.follow(entry)
         return entry
 
     def _create_functions(self) -> Functions:

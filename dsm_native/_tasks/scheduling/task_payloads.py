@@ -89,6 +89,11 @@ class TaskPayloads(Payloads):
         self._expires_at = 0.0
         self._tables = unchanged.Memo()
 
+    def __copy__(self) -> TaskPayloads:
+        other = object.__new__(type(self))  # each map needs a copy, and the default one is slow
+        other.__dict__ = self.__dict__.copy()
+        return other
+
     def read_only(self) -> TaskPayloads:
         """Return an encoder whose buffers the nodes use in place, without write access."""
         other = copy.copy(self)
@@ -328,7 +333,7 @@ class TaskPayloads(Payloads):
             self._tables.expire()
             unchanged.loaded.expire()
             release_inherited()
-        if not self._unreferenced:  # called twice for each task
+        if not self._unreferenced:  # the case of most tasks
             return
         for key in self._unreferenced[:]:
             self.drop((key,))

@@ -50,7 +50,8 @@ def _fingerprint_parts(function: Any, depth: int) -> list[Any]:
     if type(function) is not types.FunctionType or depth == 0 or function.__dict__:
         raise _Unstable
     # An id is unique only while its object is alive, so the fingerprint refers to the object.
-    parts: list[Any] = [(id(function.__code__), function.__code__)]
+    code = function.__code__
+    parts: list[Any] = [(id(code), code)]
     values: list[Any] = []
     if function.__closure__:
         try:
@@ -61,7 +62,7 @@ def _fingerprint_parts(function: Any, depth: int) -> list[Any]:
         values += function.__defaults__
     if function.__kwdefaults__:
         values += function.__kwdefaults__.values()
-    for name in globals_of(function.__code__):
+    for name in globals_of(code):
         if name in function.__globals__:
             values.append(function.__globals__[name])
     for value in values:
