@@ -12,6 +12,8 @@ napoleon_numpy_docstring = False
 napoleon_use_rtype = False
 napoleon_use_ivar = True  # an Attributes section must not define a member a second time
 html_theme = "furo"
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
 html_title = f"dsm_native {version}"
 html_copy_source = html_show_sourcelink = html_show_copyright = False
 myst_heading_anchors = 3
