@@ -53,6 +53,22 @@ with dsm.attach(name) as cluster:
     dsm.save_frozen(f"{folder}/value.frozen", value)
 """
 
+# cloudpickle names each imported submodule of `dsm` whose name occurs in a function's code.
+SUBMITTER = """
+import sys, types, dsm_native as dsm
+
+for name in "cache", "cache.cache", "nodes", "dashboard":
+    sys.modules[f"dsm_native.{name}"] = types.ModuleType(f"dsm_native.{name}")
+
+def count_nodes():
+    cluster = dsm.current()
+    cluster.cache("cache", maxsize=1)["key"] = cluster.dashboard is not None
+    return len(cluster.nodes)
+
+with dsm.attach(sys.argv[1]) as cluster:
+    cluster["task"] = cluster.executor(detach=True).submit(count_nodes)
+"""
+
 
 def load_path(path):
     module, name = path.split(":")
@@ -85,6 +101,20 @@ def test_every_kind_of_storage_finds_former_paths(cluster, tmp_path):
         *things, failure = read()
         assert things == [*map(load_path, PERMANENT)], kind
         assert (type(failure), failure.pid, failure.detected_by) == (dsm.Failure, 3, "kernel"), kind
+
+
+def test_task_runs_although_its_pickle_imports_former_modules(cluster):
+    submitted = run(SUBMITTER, cluster.name)
+    assert submitted.returncode == 0, submitted.stderr
+    assert cluster["task"].result(60) == len(cluster.nodes)
+
+
+def test_missing_module_of_another_package_is_still_an_error():
+    imports = (
+        f"ccloudpickle.cloudpickle\nsubimport\n(V{one}\ntR" for one in ("dsm_native.sync", "gone")
+    )
+    with pytest.raises(ModuleNotFoundError, match="'gone'"):
+        stored_names.loads(f"({''.join(imports)}t.".encode())
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,8 @@ import _pickle  # `pickle` exports the same objects, but is slow to import
 import contextlib
 import io
 from collections.abc import Callable
+from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 PACKAGE = "dsm_native"
@@ -67,6 +69,8 @@ class Unpickler(_pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a nested pickle is as old as this one
             return loads
+        if (module, name) == ("cloudpickle.cloudpickle", "subimport"):
+            return _import_stored_module
         package, _, path = module.partition(".")
         if package != PACKAGE:
             return super().find_class(module, name)
@@ -79,6 +83,20 @@ class Unpickler(_pickle.Unpickler):
                 with contextlib.suppress(AttributeError):
                     return super().find_class(home, RENAMED_CLASSES.get(name, name))
             raise
+
+
+def _import_stored_module(name: str) -> ModuleType:
+    """Import a module for cloudpickle. An empty one replaces a former module of this package.
+
+    A function's pickle imports each submodule whose name occurs in its code. So one that calls
+    `dsm.current().cache(...)` imports the package's former module `cache`, and never uses it.
+    """
+    try:
+        return import_module(name)
+    except ModuleNotFoundError as error:
+        if not (name.startswith(f"{PACKAGE}.") and lacks_own_name(error)):
+            raise
+    return ModuleType(name)
 
 
 def _locate(path: str) -> str | None:
