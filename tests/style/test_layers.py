@@ -7,6 +7,7 @@ import re
 import runpy
 from graphlib import TopologicalSorter
 
+import pytest
 from sources import ROOT, bindings, core, each, found, python, relative, text, without_comments
 from test_public_modules import list_public
 
@@ -64,7 +65,7 @@ PYTHON_ORDER = [
     "_checkout", "_stored", "exceptions", "_native", "_base", "testing", "_values", "_store",
     "_tasks", "stores", "_etcd", "prometheus", "_cluster", "node", "resident_main",
     "_guard_actions", "_managers", "mp", "scale", "joblib_backend", "django", "cachelib", "flask",
-    "dogpile", "limits", "channels", "socketio", "torch", "_tools", "__main__", "__init__",
+    "dogpile", "limits", "channels", "socketio", "torch", "__init__", "_tools", "__main__",
 ]  # fmt: skip
 # The parts of the larger folders, low to high. "*" stands for all modules of the folder itself.
 INNER_ORDERS = {
@@ -124,9 +125,30 @@ def test_the_bindings_call_upward_only_through_hooks(path):
 @each(found("dsm_native/**/*.py"))
 def test_python_imports_only_lower_layers(path):
     """Imports in functions and under `if TYPE_CHECKING:` count too."""
-    module = module_of(path)
-    others = imported(ast.walk(ast.parse(text(path))))
-    assert not [other for other in others if rank(other) > rank(module)]
+    assert not list_upward_imports(module_of(path), text(path))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import dsm_native as dsm",
+        "from dsm_native import Cluster",
+        "from dsm_native import _cluster",
+        "from dsm_native._store.cache import cache",
+        "def late(): from dsm_native._tasks.nodes.launch import interpreter",
+    ],
+)
+def test_each_form_of_an_upward_import_is_found(source):
+    assert list_upward_imports("dsm_native._store.regions.region", source)
+
+
+def test_relative_import_is_refused():
+    with pytest.raises(AssertionError, match="relative import"):
+        list_upward_imports("dsm_native._base.log", "from .._cluster import cluster")
+
+
+def list_upward_imports(module, source):
+    return [other for other in imported(ast.walk(ast.parse(source))) if rank(other) > rank(module)]
 
 
 @each(found("dsm_native/_etcd/*.py"))
@@ -176,10 +198,11 @@ def imported(nodes):
     for node in nodes:
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and node.module:
+        elif isinstance(node, ast.ImportFrom):
+            assert not node.level, f"line {node.lineno} has a relative import"
             whole = [f"{node.module}.{alias.name}" for alias in node.names]
             names |= {name if is_module(name) else node.module for name in whole}
-    return {name for name in names if name.startswith("dsm_native.")}
+    return {name for name in names if name.partition(".")[0] == "dsm_native"}
 
 
 def is_module(name):
@@ -189,9 +212,8 @@ def is_module(name):
 
 def imports_at_run_time(tree):
     """All import statements but those under `if TYPE_CHECKING:`."""
-    for node in ast.iter_child_nodes(tree):
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
-            continue
+    is_guard = isinstance(tree, ast.If) and ast.unparse(tree.test) == "TYPE_CHECKING"
+    for node in tree.orelse if is_guard else ast.iter_child_nodes(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             yield node
         yield from imports_at_run_time(node)
