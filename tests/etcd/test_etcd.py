@@ -287,9 +287,7 @@ def test_tasks_use_the_regions_of_their_application(application):
 
 
 def test_etcd_modules_are_imported_only_when_used():
-    code = (
-        "import sys, dsm_native; print([m for m in sys.modules if 'backends' in m or 'dask' in m])"
-    )
+    code = "import sys, dsm_native; print([m for m in sys.modules if '._etcd' in m or 'dask' in m])"
     found = subprocess.run(
         [sys.executable, "-c", code], env=environment(), capture_output=True, text=True, check=True
     )

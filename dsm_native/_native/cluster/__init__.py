@@ -7,4 +7,7 @@ Modules:
     check             verification, repair and losses
     census            the bytes of regions, and the list of channels
     ring              the consistent hash ring
+    budget            the memory budget of a process
+    fork_holds        the named objects that a forked child inherits
+    file_holders      the processes that have locked a file
 """

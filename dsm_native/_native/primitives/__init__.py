@@ -11,4 +11,5 @@ Modules:
     sync_limit        the limits of semaphores, queues and channels
     atomics           counters and atomic arrays
     listener          waits in event loops, with event_loops.py
+    pipe              the connections of `mp.Pipe`
 """

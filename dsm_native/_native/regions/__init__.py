@@ -7,4 +7,7 @@ Modules:
     key_lock          locks on single keys
     mirror            the host's replica of etcd regions
     series            series of Prometheus metrics
+    mapping_arguments arguments that all mappings interpret alike
+    pending_writes    the items that the generator of a `put_many` has yielded
+    prefixes          the rule for key prefixes
 """

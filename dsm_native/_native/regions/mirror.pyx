@@ -200,7 +200,7 @@ cdef class Watermark(SyncCore):
 
 
 cdef class MirrorReader(RegionReader):
-    """Reads of the host's replica of a region. See `dsm_native._etcd.region.NearRegion`."""
+    """Reads of the host's replica of a region. See `dsm_native.NearRegion`."""
 
     cdef Watermark mark
     cdef str subject

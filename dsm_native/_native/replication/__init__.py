@@ -7,4 +7,5 @@ Modules:
     anti_entropy      comparison and repair of replicas
     custom            consensus protocols written in Python
     vector_clock      vector clocks
+    locked_updates    detection of updates that a lock does not protect
 """

@@ -12,4 +12,9 @@ Modules:
     task_lock         the lock that makes these steps atomic without the GIL
     call_queue        both ends of the queue of a pool in `dsm_native.mp`
     spool             the large messages of such a queue
+    call_meter        counts and times of a function's calls
+    stack_report      a worker's stack, for its owner to read
+    watch             detection of changes within objects
+    object_graph      searches of the objects that values refer to
+    attempt.pxd       declarations from csrc/mem/attempt.h
 """

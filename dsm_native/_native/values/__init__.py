@@ -8,4 +8,12 @@ Modules:
     keys              keys other than str, bytes, int and tuple
     dtypes            descriptions of numpy dtypes
     view              pinned, zero-copy buffers
+    stored_names      pickles of earlier releases
+    generators        pickles of global random generators
+    indexes           pickles of pandas indexes
+    script_names      the published definitions of `__main__`
+    literals          parsing of stored literals
+    entries           the keys and values of `mp.Manager`'s objects
+    hold              the reference that keeps such an object alive
+    cpython_api.pxd   the parts of Python's C API that the codecs use
 """

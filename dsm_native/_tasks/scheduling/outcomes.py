@@ -40,7 +40,6 @@ _CALLERS = {
     "maps.py",
     "memory_limit.py",
     "pool.py",
-    "workers.py",
     "joblib_backend.py",
 }
 _SHORT_BYTES = 8000  # of each part of an error that must fit into one record
