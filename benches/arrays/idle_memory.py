@@ -2,20 +2,21 @@
 
 import time
 
-from benches.arrays._large_data import ROWS, first_put, measure_rows, named_array, share
+from benches.arrays._large_data import ROWS, first_put, measure_rows
+from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings
 from benches.harness.targets import Target
 
 PREFIX = "idle_memory"
-TIME_LIMIT_S = 600
 PAUSE_S = 8  # Linux reports free pages to the hypervisor in batches, every two seconds
 IDLE_ROWS = tuple(
-    row._replace(what=f"{row.what}, after a pause")
-    for row in ROWS
-    if row.workload in (first_put, named_array, share)
+    row._replace(what=f"{row.what}, after a pause") for row in ROWS if row.workload is first_put
 )
 TARGETS = tuple(
     Target(row.name(PREFIX), f"{row.what} / {row.peer}", row.must, row.aim) for row in IDLE_ROWS
+)
+COMPARISONS = tuple(
+    Comparison(row.what, row.name(PREFIX), "ours", {"peer": row.peer}, 1) for row in IDLE_ROWS
 )
 
 

@@ -1,28 +1,20 @@
-"""Large data in new memory, with huge pages if the kernel grants them: the published rows."""
+"""Large data in new memory, with huge pages if the kernel grants them."""
 
 import numpy as np
 
-from benches.arrays._large_data import RAY_ROW, ROWS, SIZE, SORTED_ROW, Row, measure_rows
+from benches.arrays._large_data import RAY_ROW, ROWS, SIZE, SORTED_ROW, measure_rows
 from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings
 from benches.harness.targets import Target
 
 PREFIX = "large"
-TIME_LIMIT_S = 300
-PUBLISHED_ROWS = (
-    *(row for row in ROWS if row.workload.__name__ in ("share", "restore", "frames")),
-    SORTED_ROW,
-    RAY_ROW,
+TIME_LIMIT_S = 400
+ALL_ROWS = (*ROWS, SORTED_ROW, RAY_ROW)
+TARGETS = tuple(
+    Target(row.name(PREFIX), f"{row.what} / {row.peer}", row.must, row.aim) for row in ALL_ROWS
 )
-
-
-def declare_targets(rows: tuple[Row, ...]) -> tuple[Target, ...]:
-    return tuple(Target(it.name(PREFIX), f"{it.what} / {it.peer}", it.must, it.aim) for it in rows)
-
-
-TARGETS = declare_targets(PUBLISHED_ROWS)
 COMPARISONS = tuple(
-    Comparison(row.what, row.name(PREFIX), "ours", {"peer": row.peer}, 1) for row in PUBLISHED_ROWS
+    Comparison(row.what, row.name(PREFIX), "ours", {"peer": row.peer}, 1) for row in ALL_ROWS
 )
 
 
@@ -32,4 +24,4 @@ def touch_free_memory() -> None:
 
 
 def measure(quick: bool) -> Findings:
-    return measure_rows(PUBLISHED_ROWS, PREFIX, quick, touch_free_memory)
+    return measure_rows(ALL_ROWS, PREFIX, quick, touch_free_memory)

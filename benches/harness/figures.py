@@ -17,7 +17,8 @@ PUBLISHED_PARTS = (
     *("regions.basic_calls", "regions.listings_and_locks", "caches.calls"),
     *("sync.locks_and_queues", "sync.everyday", "replication.costs", "tasks.pipeline"),
     *("programs.published", "tasks.pool_grid", "tasks.maps", "tasks.resume", "tasks.hosts"),
-    *("arrays.frames", "arrays.large_data"),
+    *("tasks.hosts_pool", "tasks.pool_scripts", "arrays.frames", "arrays.large_data"),
+    *("arrays.small_pages", "arrays.idle_memory"),
 )
 OUR_SIDES = ("ours", "fork", "forkserver")
 

@@ -9,6 +9,7 @@ import itertools
 import pickle
 from collections.abc import Callable, Iterator
 
+from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 from benches.tasks.hosts import CHUNKS, ENGINES, HOSTS, start_dask, start_ray, time_cpu
@@ -32,6 +33,16 @@ TARGETS = tuple(
         1.2,
     )
     for key, peer in PEERS.items()
+)
+COMPARISONS = tuple(
+    Comparison(
+        f"CPU time of `HostsPool.imap` over 100,000 {key[0]} on two hosts",
+        ROWS[key],
+        "ours",
+        {"peer": peer},
+    )
+    for key, peer in PEERS.items()
+    if key[2] == "chunks"  # the faster peer
 )
 
 

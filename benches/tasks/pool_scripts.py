@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from typing import NamedTuple
 
 from benches.harness import peak_memory
+from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 
@@ -23,6 +24,7 @@ HEADERS = {
     "standard": "import multiprocessing as mp; mp.set_start_method('fork'); Pool = mp.Pool",
     "mpire": "import functools, mpire; Pool = functools.partial(mpire.WorkerPool, keep_alive=True)",
 }
+PEERS = {"standard": "standard library", "mpire": "mpire"}
 TIME_LIMIT_S = 300
 FAR = 2  # mpire runs only once if it takes this many times as long as the standard library
 
@@ -91,6 +93,10 @@ TARGETS = tuple(
 ) + tuple(
     Target(f"mp_memory_{name}", f"peak memory of script with {script.what} / standard", None, None)
     for name, script in SCRIPTS.items()
+)
+COMPARISONS = tuple(
+    Comparison(f"`mp` script with {SCRIPTS[name].what}", f"mp_script_{name}", "ours", PEERS, 1)
+    for name in ("empty", "rows", "steps", "pools")
 )
 
 
