@@ -130,7 +130,7 @@ def _is_latest(control: int, path: str, state: dict[str, Any]) -> bool:
 def _remove_other_layout(name: str, control: int, path: str, is_unused: bool) -> None:
     from dsm_native._base import other_releases
 
-    discard = f"`dsm stop {name}` of this release discards the memory"
+    discard = f"`dsm stop {name} --no-checkpoint` discards the memory"
     if not is_unused:
         cause = "it is still in use; stop all its processes, and then start this release"
     elif header.is_unsaved(control):

@@ -428,10 +428,20 @@ def test_sweep_spares_another_layout_that_appears_after_its_listing(backed_up, n
     assert read_state(name) == rules.UNSAVED
 
 
-def test_stop_of_another_layout_discards_unsaved_writes(backed_up, name):
+def test_stop_of_another_layout_discards_unsaved_writes_only_on_request(backed_up, name, capsys):
     backed_up.kill_after_order()
     backed_up.change_layout()
+    assert main(["stop", name]) == 1
+    assert "may have unsaved writes" in capsys.readouterr().err
+    assert read_state(name) == rules.UNSAVED
+    assert main(["stop", name, "--no-checkpoint"]) == 0
+    assert backed_up.order() == 5
+
+
+def test_saved_cluster_of_another_layout_stops_without_an_option(backed_up, name):
+    backed_up.change_layout()
     assert main(["stop", name]) == 0
+    assert not segments_of(name)
     assert backed_up.order() == 5
 
 

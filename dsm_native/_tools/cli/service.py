@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from dsm_native._base import other_releases
+from dsm_native._base import other_releases, stale_segments
 from dsm_native._base.ending import release_workers
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._cluster.cluster import Cluster
@@ -122,11 +122,18 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
 
     Raises:
         ClusterNotFoundError: If nothing of that name exists.
+        LayoutError: If the cluster needs a checkpoint that only another release can write.
     """
     name = check_name(name)
     try:
         handle = attach_reader(name)
     except LayoutError:
+        if checkpoint and stale_segments.read_state(name) == rules.UNSAVED:
+            raise LayoutError(
+                f"cannot stop cluster {name!r}: it may have unsaved writes, and only the release "
+                f"that created it can save them; run that release's `dsm stop {name}`, or pass "
+                "--no-checkpoint to discard them"
+            ) from None
         return other_releases.stop(name, END_TIMEOUT_S)
     except DSMError as error:
         if isinstance(error, ClusterNotFoundError) and other_releases.node_processes(name):
