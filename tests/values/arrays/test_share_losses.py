@@ -221,6 +221,20 @@ def test_standard_pool_gets_read_only_copies():
     assert grid.flags.writeable
 
 
+def test_masked_view_is_read_only_although_numpy_imports_its_class_late():
+    source = """if True:
+        import multiprocessing, operator, numpy, dsm_native
+        array = dsm_native.zeros(3)
+        view = numpy.ma.MaskedArray(array)
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.apply(operator.setitem, (view, ..., 1))
+    """
+    ran = subprocess.run(
+        [sys.executable, "-c", source], capture_output=True, text=True, env=environment()
+    )
+    assert ran.stderr.endswith("is read-only\n")
+
+
 @pytest.mark.parametrize("length", [2, 100_000])
 def test_queues_and_pipes_send_read_only_copies_and_results_are_writable(length):
     shared, queue, (reader, writer) = dsm.zeros(length), mp.Queue(), mp.Pipe()
