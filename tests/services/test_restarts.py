@@ -221,6 +221,13 @@ def test_workers_that_start_together_share_one_new_process(unit, deploy):
     assert "still in use" not in unit.log
 
 
+def test_outdated_actor_never_answers_if_its_replacer_dies_before_the_signal(deploy):
+    deploy("module")
+    dies = "os.kill = lambda *_: (os.write(1, b'answer none\\n'), os._exit(0))\n"
+    assert deploy("module", dies + ASK, code=1) == "none"
+    assert deploy("module", code=1) == "1 1"
+
+
 def test_other_code_for_an_actor_is_refused_while_a_master_lives(unit, deploy):
     master = "if os.fork():\n    os.wait(), print('alone', flush=True), time.sleep(3600)\n"
     deploy("module", master + ASK, waits=False)

@@ -17,7 +17,7 @@ from dsm_native._store.regions.hidden import cached_region
 from dsm_native._stored import stably_named
 from dsm_native._tasks.nodes.preparation import current_environment
 from dsm_native._tasks.nodes.relay import start_relay
-from dsm_native._tasks.residents import actor_records, actor_updates, registry
+from dsm_native._tasks.residents import actor_records, actor_updates, exits, registry
 from dsm_native._tasks.residents.actor_calls import ActorFuture, link_to
 from dsm_native._tasks.residents.actor_code import Definitions, describe_definitions, digest_call
 from dsm_native._tasks.residents.actor_records import CONSTRUCTORS, NAMED, UNNAMED
@@ -198,6 +198,8 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Constr
                 f"cannot create actor {key.removeprefix(NAMED)!r} from {wanted.title}: an actor "
                 f"of {record.title} has that name; use another name, or call stop_actor first"
             )
+        elif record.process == record.outdated and process_alive(*record.process):
+            exits.await_exit([record.process], actor_updates.EXIT_S)  # it would still take calls
         elif record.is_ready and (
             record.starts != first_starts or process_alive(*record.process) or record.is_lost
         ):
