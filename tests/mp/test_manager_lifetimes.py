@@ -164,7 +164,7 @@ def test_proxy_can_die_at_any_line_of_another_call(manager):
     def trace(frame, event, _):
         if event == "line" and next(lines) == count:
             victims.clear()
-        return trace if "managed" in Path(frame.f_code.co_filename).parts else None
+        return trace if "_managers" in Path(frame.f_code.co_filename).parts else None
 
     items, tracer = manager.dict(), sys.gettrace()
     before = count_contents(manager)

@@ -119,7 +119,9 @@ def test_replacement_does_not_keep_the_file_open():
 
 @pytest.mark.parametrize("returns", [False, True])
 def test_worker_that_cannot_open_the_file_gets_a_copy(returns):
-    with FORK.Pool(1, troubled.leave_descriptors, [-100]) as pool:
+    with FORK.Pool(1) as pool:
+        pool.map(Model(1).spoil, range(6), 3, return_exceptions=returns)  # imports need descriptors
+        pool.apply(troubled.leave_descriptors, [-(1 << 30)])
         results = pool.map(Model(SIZE).spoil, range(6), 3, return_exceptions=returns)
     assert results == [1, 2, 3] * 2
     assert pool.report().bytes_sent > 3 * SIZE

@@ -136,7 +136,7 @@ assert cache.get_or_load("key", lambda _: "second") == "second" == cache["key"]
 
 @pytest.mark.parametrize("program", [PING_PONG, KILLED_LOADER], ids=["writes", "death of a loader"])
 def test_waiter_is_woken_without_polling(cluster, tmp_path, program):
-    library, source = tmp_path / "endless_waits.so", TESTS / "regions/endless_waits.c"
+    library, source = tmp_path / "endless_waits.so", TESTS / "store/regions/endless_waits.c"
     subprocess.run(["gcc", "-shared", "-fPIC", source, "-ldl", "-o", library], check=True)
     variables = environment() | {"LD_PRELOAD": str(library)}
     command = [sys.executable, "-c", program, cluster.name]

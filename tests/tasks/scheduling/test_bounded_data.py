@@ -214,7 +214,8 @@ def test_a_reused_mapping_shows_nothing_of_earlier_tasks(shared, tmp_path):
     blocked.result()
 
     def count_mappings():
-        return shared.submit(eval, "len(__import__('dsm_native').tasks.reuse._mappings)", node=0)
+        source = "len(__import__('dsm_native')._tasks.scheduling.reuse._mappings)"
+        return shared.submit(eval, source, node=0)
 
     eventually(lambda: not count_mappings().result(), "the node has released the mapping")
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="n
 COMPARISON = """
 import sys, torch, dsm_native as dsm
 from dsm_native.torch import DataLoader
-from frozen.loader_data import Samples, Stream, collate_oddly
+from values.frozen.loader_data import Samples, Stream, collate_oddly
 torch.set_num_threads(1)
 notes = [{"box": [number, 2.5]} for number in range(1000)]
 
@@ -169,7 +169,7 @@ def test_python_calls_do_not_grow_with_the_tokens():
 ELEMENTS = """
 import random, warnings, torch
 from dsm_native.torch import DataLoader
-from frozen.loader_data import Labeled, Propagating, PropagatingReducing, Reducing
+from values.frozen.loader_data import Labeled, Propagating, PropagatingReducing, Reducing
 torch.set_num_threads(1)
 warnings.simplefilter("ignore")
 table = torch.arange(1_000_000.0).reshape(1000, 1000)

@@ -13,10 +13,10 @@ PRELUDE = """
 import functools, multiprocessing, os, pickle, sys, warnings
 import numpy as np, torch, dsm_native as dsm
 from dsm_native.torch import DataLoader
-from frozen.loader_data import Halving, Record, find_image, view_images
+from values.frozen.loader_data import Halving, Record, find_image, view_images
 torch.set_num_threads(1)
 warnings.simplefilter("ignore")
-multiprocessing.set_forkserver_preload(["frozen.loader_data", "dsm_native.torch"])
+multiprocessing.set_forkserver_preload(["values.frozen.loader_data", "dsm_native.torch"])
 def create(length=20_000, step=1):
     return [np.full(length, 200.0 + step * index) for index in range(3)]
 def load(dataset, **options):
