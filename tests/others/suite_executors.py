@@ -48,6 +48,9 @@ class OnNodes(theirs.ExecutorMixin, theirs.BaseTestCase):
         context.Queue, context.Semaphore = ours.queue, ours.semaphore
         return context
 
+    def create_event(self):  # since Python 3.14
+        return self.manager.Event()
+
 
 class ExecutorTest(theirs.ProcessPoolExecutorTest, OnNodes):
     def test_saturation(self):

@@ -45,6 +45,8 @@ def run_script(option, script, run=script_helper.assert_python_ok):
 class Replaced:
     """Their tests and scripts also look the classes up in the standard modules."""
 
+    test_force_shutdown_workers = None  # it mocks private objects, in subtests that xfail misses
+
     @classmethod
     def setUpClass(cls):  # noqa: N802
         previous = mp.get_start_method(allow_none=True)
@@ -86,6 +88,9 @@ class Executors(names["ExecutorMixin"]):
 
     def get_context(self):
         return mp.get_context(self.ctx)
+
+    def create_event(self):  # since Python 3.14
+        return self.manager.Event()
 
 
 CASES = {
