@@ -17,10 +17,12 @@ from journal import Journal
 from processes import eventually, node_pids, started
 
 import dsm_native as dsm
+from dsm_native._cluster.expiry import describe_hold
 from dsm_native._native.primitives.sync import named_objects
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.sync import queues
 from dsm_native._tasks.residents import actor_records, ledger, registry, shared_parts
+from dsm_native._tools.cli import service
 
 TIMEOUT_S = 120  # two intervals of the sweep that deletes what a killed submitter has left
 VICTIMS = ("submitter", "node", "keeper", "actor")
@@ -108,3 +110,6 @@ def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
             eventually(lambda: not leftovers(cluster._handle), "the nodes clean up", TIMEOUT_S)
         assert leftovers(cluster._handle) == []
         assert {task_id: cluster.task(task_id).result(0) for task_id in results} == results
+        # A submitter may have died before it recorded a task's id.
+        assert describe_hold(cluster._handle) in ("", "unread results of detached tasks")
+        service.stop(name)
