@@ -1,6 +1,7 @@
 """`HostsExecutor` against the plain engine in its best form, in CPU time of all processes.
 
-Everything runs on this machine. Each of two hosts has one slot and a cluster with one node.
+Everything runs on this machine. Each of two hosts has one slot and a cluster with one node. The
+hosts share this machine's CPUs, so each node is limited to one numeric thread, as the peers are.
 """
 
 import contextlib
@@ -155,7 +156,7 @@ def compare(engine: str, quick: bool) -> Findings:
     chunks = [items[at : at + size] for at in range(0, len(items), size)]
     with (
         (start_dask if engine == "Dask" else start_ray)() as (client, share, wrap),
-        HostsExecutor(client, nodes=1, linger=0) as pool,
+        HostsExecutor(client, nodes=1, linger=0, threads_per_node=1) as pool,
     ):
         map_blocks, map_chunks = wrap(predict), wrap(run_chunk)
 
