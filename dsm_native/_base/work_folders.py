@@ -4,8 +4,7 @@ Its empty file `locks` is never removed, so all hosts lock the same inode. A rea
 file by a read lock on a byte that follows from its inode. A lock on the frozen file itself would
 make NFS drop that file from the page cache of the whole host.
 
-Only a call with `build` creates `locks`, because a program may list a directory of files that it
-has saved. Without that file, the last writer removes the folder.
+The first reader or writer that may write to the directory creates `locks`.
 
 Each lock belongs to an open file description, so a kill releases it. Equal bytes for two files only
 make a writer wait, or retain a replaced file for longer.
@@ -40,7 +39,7 @@ def create_work_folder(folder: str) -> str:
 
 
 def create_work_file(folder: str, name: str, mode: int) -> int:
-    """Return the descriptor of a new file in the work folder, which other writers may remove."""
+    """Return the descriptor of a new file in the work folder. NFS may cache a removed folder."""
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
     for _ in range(_CREATE_RETRIES):
         path = os.path.join(create_work_folder(folder), name)
@@ -51,12 +50,6 @@ def create_work_file(folder: str, name: str, mode: int) -> int:
                 raise
         refresh_path(path)
     return os.open(path, flags, mode)
-
-
-def remove_empty_work_folder(folder: str) -> None:
-    """Remove the work folder of a directory, unless it has `locks` or another writer's file."""
-    with suppress(OSError):
-        os.rmdir(os.path.join(folder, WORK_FOLDER))
 
 
 def _share(file: str | int, folder: os.stat_result, mode: int) -> None:

@@ -24,7 +24,7 @@ from dsm_native._base.file_systems import is_local, refresh_path
 from dsm_native._base.log import inform
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.threads import sleep
-from dsm_native._base.work_folders import create_locks, remove_empty_work_folder
+from dsm_native._base.work_folders import create_locks
 from dsm_native._native.arrays.files import may_chown
 from dsm_native._values.frozen.nfs_files import Replacement, may_have_remote_readers
 from dsm_native._values.frozen.source_access import Access
@@ -133,7 +133,7 @@ def claim_draft(path: str, access: Access | None = None) -> Iterator[Draft | Non
             )
     if (user := (threading.get_ident(), target)) in _open.copy().values():
         raise UsageError(f"cannot write {path!r} within its own `build`; return the value instead")
-    if (is_shared := not is_local(folder := os.path.dirname(target))) and access is not None:
+    if is_shared := not is_local(folder := os.path.dirname(target)):
         create_locks(folder)
     access = access or Access()
     with contextlib.ExitStack() as stack:
@@ -207,7 +207,6 @@ def _claim_own(target: str, user: tuple[int, str], access: Access) -> Iterator[D
                     os.close(descriptor)
                 with contextlib.suppress(OSError):  # it has been published
                     os.unlink(location)
-                remove_empty_work_folder(os.path.dirname(target))
             _open.pop(-1 if lock.descriptor is None else lock.descriptor, None)
             lock.release()
 

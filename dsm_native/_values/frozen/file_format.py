@@ -128,7 +128,7 @@ def _open_for_reading(path: str) -> OwnedDescriptor:
     return OwnedDescriptor(move_above_streams(os.open(path, os.O_RDONLY | os.O_NONBLOCK)))
 
 
-def _open_current(location: str, may_build: bool) -> tuple[OwnedDescriptor | None, Any]:
+def _open_current(location: str) -> tuple[OwnedDescriptor | None, Any]:
     """Return the result of `open_regular`, and on NFS a hold on the file."""
     try:
         if not stat.S_ISREG((status := os.stat(location)).st_mode):
@@ -146,7 +146,7 @@ def _open_current(location: str, may_build: bool) -> tuple[OwnedDescriptor | Non
             raise
     from dsm_native._values.frozen.nfs_files import open_held
 
-    return open_held(location, may_build)
+    return open_held(location)
 
 
 class FrozenFile:
@@ -156,7 +156,6 @@ class FrozenFile:
         location: The absolute path.
         path: The path as the user has given it.
         is_read: False if only the manifest is needed. It may then come from the cache of NFS.
-        may_build: Whether the caller has a `build`, and so may create the work folder on NFS.
 
     Raises:
         UsageError: If it is another kind of file.
@@ -166,12 +165,10 @@ class FrozenFile:
 
     _hold: Any  # keeps the file's name on an NFS server
 
-    def __init__(
-        self, location: str, path: str, is_read: bool = True, may_build: bool = False
-    ) -> None:
+    def __init__(self, location: str, path: str, is_read: bool = True) -> None:
         self.location, self.path = location, path
         descriptor, self._hold = (
-            _open_current(location, may_build) if is_read else (open_regular(location), None)
+            _open_current(location) if is_read else (open_regular(location), None)
         )
         if descriptor is None or not stat.S_ISREG((status := os.fstat(descriptor.number)).st_mode):
             raise self._refuse_foreign()

@@ -406,7 +406,7 @@ class _Request:
         try:
             with ExplainingErrors("open", self._path):
                 try:
-                    file = FrozenFile(self._location, self._path, may_build=True)
+                    file = FrozenFile(self._location, self._path)
                 except FileNotFoundError:
                     return []
                 if change := self._find_change(file):

@@ -86,7 +86,7 @@ def _open_named(location: str) -> int:
     return os.open(location, os.O_RDONLY | os.O_NONBLOCK)
 
 
-def open_held(location: str, may_build: bool) -> tuple[OwnedDescriptor, Hold | None]:
+def open_held(location: str) -> tuple[OwnedDescriptor, Hold | None]:
     """Open the file that the server has at a path now."""
     hold, inode = None, None
     while True:
@@ -94,8 +94,7 @@ def open_held(location: str, may_build: bool) -> tuple[OwnedDescriptor, Hold | N
         if inode == (inode := os.fstat(descriptor.number).st_ino):
             return descriptor, hold
         folder = os.path.dirname(os.path.realpath(location))
-        if may_build:
-            create_locks(folder)
+        create_locks(folder)
         refresh_status(os.path.join(folder, WORK_FOLDER))
         hold = try_hold(folder, inode, True)
 

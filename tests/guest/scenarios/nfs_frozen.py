@@ -155,7 +155,7 @@ def check_edits_in_a_large_directory(one, two):
         assert count_builds() == expected
 
 
-def check_saved_files_stand_alone(one, two):
+def check_save_under_a_reader(one, two):
     def save(folder):
         barrier.wait()
         for name in "abcabc":
@@ -163,9 +163,12 @@ def check_saved_files_stand_alone(one, two):
 
     barrier = multiprocessing.Barrier(4)
     finish(*[start(save, folder) for folder in (one, two) * 2])
-    dsm.save_frozen(one / "a", ["a"])
-    assert [dsm.open_frozen(it)[0] for it in sorted(two.iterdir())] == ["a", "b", "c"]
-    assert sorted(os.listdir(one)) == ["a", "b", "c"], os.listdir(one)
+    assert [dsm.open_frozen(two / name)[0] for name in "abc"] == ["a", "b", "c"]
+    finish(start(dsm.save_frozen, two / "t", create_table()))
+    table = dsm.open_frozen(one / "t")
+    finish(start(dsm.save_frozen, two / "t", create_table(2)))
+    time.sleep(SERVER_CACHE_S)
+    check_table(table)
 
 
 def check_page_cache(one, two):
@@ -198,7 +201,7 @@ if locks == "failing":
     fcntl.fcntl = fcntl.flock = refuse_lock
 dsm.save_frozen(Path(tempfile.mkdtemp(), "imports"), create_table())
 CHECKS = "twelve_starters killed_builder build_under_a_reader changes_of_another_host page_cache"
-CHECKS += " own_outputs saved_files_stand_alone edits_in_a_large_directory"
+CHECKS += " own_outputs save_under_a_reader edits_in_a_large_directory"
 for name in sys.argv[3:] or CHECKS.split():
     project = os.path.basename(tempfile.mkdtemp(dir=mounts / "one"))
     globals()[f"check_{name}"](mounts / "one" / project, mounts / "two" / project)

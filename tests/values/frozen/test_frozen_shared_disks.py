@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -133,7 +134,7 @@ def test_writer_on_another_host_sees_the_lock_on_a_draft(locks):
 
 
 @pytest.mark.usefixtures("locks")
-def test_saving_and_reading_leave_only_the_files():
+def test_saving_and_reading_leave_no_drafts():
     def save(name):
         for _ in range(10):
             dsm.save_frozen(name, [name])
@@ -141,18 +142,20 @@ def test_saving_and_reading_leave_only_the_files():
 
     with ThreadPoolExecutor(4) as threads:
         tables = [*threads.map(save, "abca")]
-    assert (tables, sorted(os.listdir())) == ([["a"], ["b"], ["c"], ["a"]], ["a", "b", "c"])
+    assert tables == [["a"], ["b"], ["c"], ["a"]]
+    assert sorted(os.listdir()) == [".frozen-work", "a", "b", "c"]
+    assert {*list_work()} <= {".retired"}
 
 
 @pytest.mark.parametrize("locks", ["global"], indirect=True)
-def test_reader_with_a_build_holds_a_file_that_it_has_not_built(locks):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(drafts, "create_locks", lambda _: None)
-        patch.setattr(nfs_files, "create_locks", lambda _: None)
-        dsm.open_frozen("t", build=lambda: [bytes(9999)], version="1")
-    assert os.listdir() == ["t"]
-    table = dsm.open_frozen("t", build=list, version="1")
-    dsm.save_frozen("t", [2])
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_reader_without_a_build_holds_its_file(locks, is_copied):
+    dsm.save_frozen("t", [bytes(9999)])
+    if is_copied:
+        shutil.rmtree(".frozen-work")
+    table = dsm.open_frozen("t")
+    for number in range(2):
+        dsm.save_frozen("t", [number])
     assert (table, list_work()) == ([bytes(9999)], [".retired"])
 
 
