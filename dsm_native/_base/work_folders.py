@@ -22,11 +22,13 @@ from dsm_native._base.file_systems import refresh_path
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.unit import F_OFD_SETLK, lock_bytes
 from dsm_native._native.arrays.files import OwnedDescriptor, may_chown
+from dsm_native._native.huge_pages import SharedMapping
 
 WORK_FOLDER = ".frozen-work"
 SLOTS = 1 << 29  # of two bytes, for readers and then for writers. All offsets fit into 31 bits.
 
 _CREATE_RETRIES = 100
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def create_work_folder(folder: str) -> str:
@@ -99,20 +101,28 @@ def is_locked(number: int, slot: int) -> bool:
 class Hold:
     """Keeps writers on other hosts from removing a file, until this object is freed.
 
-    The creator of a mapping locks both bytes of the slot, as it would in a memory file.
+    The creator of a mapping locks both bytes of the slot, as it would in a memory file. An unused
+    mapping of `locks` keeps the description alive, so that a hold takes up no descriptor.
 
     Raises:
         OSError: If the locks fail, or their file is missing.
     """
 
     def __init__(self, folder: str, inode: int, is_creator: bool) -> None:
-        self._locks = OwnedDescriptor(open_locks(folder, os.O_RDONLY))
-        self._slot = inode % SLOTS
-        lock_slot(self._locks.number, fcntl.F_RDLCK, self._slot, 1 + is_creator)
+        self._folder, self._slot, self._is_creator = folder, inode % SLOTS, is_creator
+        locks = OwnedDescriptor(open_locks(folder, os.O_RDONLY))
+        lock_slot(locks.number, fcntl.F_RDLCK, self._slot, 1 + is_creator)
+        self._description: object = locks
+        with suppress(OSError):  # the descriptor then stays open
+            self._description = SharedMapping(locks.number, _PAGE_BYTES, 0, False)
 
     def is_held_by_creator(self) -> bool:
         """Return whether a process of this host has opened the file itself, and still uses it."""
-        return self._locks.is_pinned_by_creator(self._slot)
+        if not self._is_creator:  # or the query would find the lock of this hold
+            with suppress(OSError):
+                locks = OwnedDescriptor(open_locks(self._folder, os.O_RDONLY))
+                return locks.is_pinned_by_creator(self._slot)
+        return False
 
 
 def try_hold(folder: str, inode: int, is_creator: bool) -> Hold | None:

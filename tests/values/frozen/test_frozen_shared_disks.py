@@ -159,6 +159,25 @@ def test_reader_without_a_build_holds_its_file(locks, is_copied):
     assert (table, list_work()) == ([bytes(9999)], [".retired"])
 
 
+@pytest.mark.parametrize("locks", ["global"], indirect=True)
+def test_held_file_takes_up_only_its_own_descriptor(locks):
+    for name in "abc":
+        dsm.save_frozen(name, [bytes(9999)])
+    tables = [dsm.open_frozen(name) for name in "abc"]
+    paths = [os.path.realpath(it) for it in Path("/proc/self/fd").iterdir()]
+    assert sorted(Path(it).name for it in paths if it.startswith(os.getcwd())) == [*"abc"]
+    dsm.save_frozen("a", [2])
+    assert (tables[0], list_work()) == ([bytes(9999)], [".retired"])
+
+
+def test_receiver_notices_when_the_creator_drops_its_hold():
+    work_folders.create_locks(os.getcwd())
+    creator, receiver = (work_folders.Hold(os.getcwd(), 7, it) for it in (True, False))
+    assert (receiver.is_held_by_creator(), creator.is_held_by_creator()) == (True, False)
+    del creator
+    assert not receiver.is_held_by_creator()
+
+
 def test_source_that_another_host_replaces_during_a_read_is_read_again(monkeypatch):
     def hash_file(descriptor):
         reads.append(descriptor)
