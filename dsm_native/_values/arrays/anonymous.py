@@ -63,8 +63,6 @@ def zeros(
             '__name__ == "__main__":` or into a function, and pass the array to the tasks as an '
             "argument or in initargs"
         )
-    import numpy.ma  # noqa: F401 - numpy loads it at first use, too late for its class's reducer
-
     prepare_sending(is_frozen=False)
     extent: Any
     extent, offset = allocate(size)

@@ -16,6 +16,7 @@ import io
 import pickle
 import sys
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 from dsm_native._native import upstream
@@ -37,6 +38,8 @@ def register_reducers(has_writable_arrays: bool) -> None:
         return
     import multiprocessing.reduction  # noqa: F401 - it has the table
 
+    if numpy:
+        import_module("numpy.ma")  # numpy loads it at first use, too late for its class's reducer
     table = upstream.find(_EXTRA_REDUCERS, {})
     kinds = [numpy.ndarray, numpy.void] if numpy else []
     for kind in kinds:

@@ -221,13 +221,19 @@ def test_standard_pool_gets_read_only_copies():
     assert grid.flags.writeable
 
 
-def test_masked_view_is_read_only_although_numpy_imports_its_class_late():
-    source = """if True:
-        import multiprocessing, operator, numpy, dsm_native
-        array = dsm_native.zeros(3)
+@pytest.mark.parametrize("start", ["run()", "start(), process.join()"], ids=["creator", "receiver"])
+def test_masked_view_is_read_only_although_numpy_imports_its_class_late(start):
+    sender = """if True:
+        import multiprocessing, operator, numpy
         view = numpy.ma.MaskedArray(array)
         with multiprocessing.get_context("fork").Pool(1) as pool:
             pool.apply(operator.setitem, (view, ..., 1))
+    """
+    source = f"""if True:
+        import multiprocessing, dsm_native
+        arguments = {sender!r}, dict(array=dsm_native.zeros(3))
+        process = multiprocessing.get_context("spawn").Process(target=exec, args=arguments)
+        process.{start}
     """
     ran = subprocess.run(
         [sys.executable, "-c", source], capture_output=True, text=True, env=environment()
