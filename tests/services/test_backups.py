@@ -438,6 +438,15 @@ def test_stop_of_another_layout_discards_unsaved_writes_only_on_request(backed_u
     assert backed_up.order() == 5
 
 
+def test_upgrade_steps_in_the_error_stop_an_unsaved_cluster(backed_up, name):
+    backed_up.kill_after_order()
+    backed_up.change_layout()
+    with pytest.raises(dsm.LayoutError) as error:
+        dsm.attach(name)
+    assert main(re.search(r"`dsm (stop .*?)`", str(error.value))[1].split()) == 0
+    assert not segments_of(name)
+
+
 def test_saved_cluster_of_another_layout_stops_without_an_option(backed_up, name):
     backed_up.change_layout()
     assert main(["stop", name]) == 0
