@@ -35,7 +35,7 @@ def cell(client, source, interrupt=None):
     def on_message(message):
         if message["msg_type"] == "stream":
             printed.append(message["content"]["text"])
-            if interrupt is not None:
+            if interrupt is not None and len(printed) == 1:  # a line may arrive in two messages
                 interrupt()
 
     # With `stop_on_error`, the kernel also aborts a cell that arrives just after a failed one.

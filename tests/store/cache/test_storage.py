@@ -368,6 +368,7 @@ def test_write_back_saves_counters_of_a_process_that_only_increments(shared, lab
     for expected in (1, 2):
         with Child(count) as child:
             assert child.receive() == expected
+            child.wait()  # a kill could come before it has marked the value as saved
 
 
 OWNER = """

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from children import Child
 from logged_calls import crash, guard, hold, nap, note, pids_of
-from processes import TIMEOUT_S, await_exit, eventually, run, stop
+from processes import TIMEOUT_S, await_exit, eventually, node_pids, run, stop
 
 import dsm_native as dsm
 
@@ -26,7 +26,15 @@ def await_start(log, label):
 
 
 def await_nodes(cluster):
-    return [cluster.submit(os.getpid, node=node).result() for node in range(cluster.node_count)]
+    """Return the nodes' pids. A deputy answers while a node has a task of an earlier test."""
+
+    def ask():
+        pids[:] = [cluster.submit(os.getpid, node=it).result() for it in range(cluster.node_count)]
+        return {*pids} <= {*node_pids(cluster.name)}
+
+    pids = []
+    eventually(ask, "the nodes answer")
+    return pids
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
