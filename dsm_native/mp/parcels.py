@@ -37,6 +37,7 @@ from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.initializers import Initializer
 
 LARGE_BYTES = 128 << 10  # a smaller parcel is copied into each call
+HUGE_BYTES = 8 << 20  # a larger file gets huge pages, which each call maps with few page faults
 BUFFER_BYTES_MIN = 16 << 10  # a shorter buffer stays in its stream
 HEAD_STREAM_BYTES = 4 << 10  # a shorter stream stays out of the file
 _ALIGNMENT, _BLOCK_BYTES = 64, 1 << 20
@@ -57,7 +58,12 @@ class ParcelFile:
         number = self._descriptor.fileno()
         self.sizes = [len(part) for part in parts]
         self.location = f"/proc/{os.getpid()}/fd/{number}", os.fstat(number).st_ino
-        for part, offset in zip(parts, _list_offsets(self.sizes), strict=False):
+        *offsets, size = _list_offsets(self.sizes)
+        if size >= HUGE_BYTES:
+            os.ftruncate(number, size)
+            with suppress(OSError):  # the address space may be limited
+                SharedMapping(number, size).prefault(0, size)
+        for part, offset in zip(parts, offsets, strict=True):
             view, done = memoryview(part), 0
             while done < len(part):
                 done += os.pwrite(number, view[done:], offset + done)
