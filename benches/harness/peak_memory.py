@@ -49,7 +49,14 @@ def sample_bytes(family: list[int]) -> int:
                     if str(link.readlink()).startswith(("/memfd:", "/dev/shm/")):
                         status = link.stat()
                         files[status.st_dev, status.st_ino] = status.st_blocks * 512
-    return sizes["Pss_Anon:"] + max(sizes["Pss_Shmem:"], sum(files.values()))
+    # The processes are read in turn, so a page that they map in turn could count several times.
+    mapped = min(sizes["Pss_Shmem:"], read_machine_shmem())
+    return sizes["Pss_Anon:"] + max(mapped, sum(files.values()))
+
+
+def read_machine_shmem() -> int:
+    """Return the bytes of all shared memory on this machine."""
+    return 1024 * int(Path("/proc/meminfo").read_text().partition("\nShmem:")[2].split()[0])
 
 
 def _watch(pid: int) -> float:
