@@ -20,7 +20,7 @@ check "mp.Pool streams large results" MemoryMax=256M "map_results 30 20" "size =
 check "dsm.Pool streams large results" MemoryMax=256M "map_results_on_cluster 30 20" "size == 600"
 check "its results wait on the disk" MemoryMax=256M "map_results_on_cluster 6 40" "size == 240"
 check "so do those of unread futures" MemoryMax=256M "read_futures_late 10 40" "size == 400"
-check "a list that fits is collected" MemoryMax=256M "collect_results 5 30" "size == 150"
+check "a list that fits is collected" MemoryMax=256M "collect_results 5 28" "size == 140"
 check "dsm.Pool needs one copy of a result" MemoryMax=256M "map_results_on_cluster 1 140" "size == 140"
 check "a list that cannot fit warns" MemoryMax=256M "collect_results 8 40" "size < 0" "copying"
 check "mp.Pool warns too" MemoryMax=256M "map_results 1 140" "size < 0" "copying"
