@@ -134,9 +134,10 @@ def test_nested_task_with_other_surroundings_does_not_share_the_process(single, 
     def outer():
         cluster = dsm.current()
         same = cluster.submit(os.getpid).result()
+        moved = cluster.submit(wait_for, "moved")  # the subtask starts only once the places differ
         os.chdir("../inner")
         os.environ["STAGE"] = "inner"
-        future = cluster.submit(lambda: (wait_for("moved"), locate(), os.getpid()))
+        future = cluster.submit(lambda moved: (moved, locate(), os.getpid()), moved)
         os.chdir("../outer")
         cluster["moved"] = True
         _, place, pid = future.result()
