@@ -2,6 +2,6 @@
 
 import sys
 
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 sys.exit(main())

@@ -24,7 +24,7 @@ from processes import ROOT, await_removal, environment
 import dsm_native as dsm
 from dsm_native import prometheus, testing
 from dsm_native._store.health.metrics import exposition
-from dsm_native._tools import cli
+from dsm_native._tools.cli import build_parser
 
 README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/*.md")]}
@@ -186,7 +186,7 @@ def test_names_that_the_documents_use_exist(cluster):
 
 def test_every_command_and_option_is_documented():
     page = PAGES["docs/operations.md"].read_text()
-    (commands,) = cli._parser()._subparsers._group_actions
+    (commands,) = build_parser()._subparsers._group_actions
     for name, parser in commands.choices.items():
         assert re.search(rf"^\| `dsm {name}\b", page, re.M), name
         documented = {option for action in parser._actions for option in action.option_strings}

@@ -1,4 +1,4 @@
-"""The `dsm` command (`cli`), and the fault injection behind `dsm chaos` (`chaos`).
+"""The subcommands of `dsm` (`cli`), and the fault injection behind `dsm chaos` (`chaos`).
 
-It may import every other folder and public module, and nothing but `__main__` imports it.
+It may import every other folder and public module, and only the entry point `cli` imports it.
 """

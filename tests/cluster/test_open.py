@@ -193,9 +193,7 @@ def test_cluster_can_be_reopened_after_all_nodes_were_killed(name):
     assert (ran.stdout, ran.stderr) == ("1\n", "")
     eventually(lambda: [info.state for info in old.nodes] == ["alive"], "the node is back")
     assert (
-        run(
-            f"import sys; from dsm_native._tools.cli import main; main(['stop', {name!r}])"
-        ).returncode
+        run(f"import sys; from dsm_native.cli import main; main(['stop', {name!r}])").returncode
         == 0
     )
     old.close()

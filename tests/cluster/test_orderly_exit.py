@@ -13,7 +13,7 @@ import pytest
 from processes import eventually, run, started
 
 import dsm_native as dsm
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 
 def consume_in_thread(queue):

@@ -14,7 +14,7 @@ if [ "$BOOT" = 1 ]; then
   announce='printf "\n@next-boot\n" >/dev/ttyS1; stty -F /dev/ttyS1 raw'
   add_command next-boot /bin/sh "$announce; systemctl reboot; sleep inf"
   add_command power-cut /bin/sh "$announce; echo b >/proc/sysrq-trigger"  # resets without a sync
-  add_command dsm /usr/bin/python3 'from dsm_native._tools.cli import main; raise SystemExit(main())'
+  add_command dsm /usr/bin/python3 'from dsm_native.cli import main; raise SystemExit(main())'
   cp -a /job/scripts /scripts
   sync
 fi

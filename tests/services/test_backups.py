@@ -22,7 +22,7 @@ from dsm_native._base.stale_segments import FOLDER, clear_expired, control_of, r
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native._native.lifetime import rules
 from dsm_native._store.checkpoints import checkpoint, directory, schedule
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d"
 

@@ -16,7 +16,7 @@ from units import unit_fixture  # noqa: F401
 import dsm_native as dsm
 from dsm_native._store.checkpoints import directory
 from dsm_native._store.sync import channel_backlog, channel_log, channel_numbers
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 
 @pytest.fixture(params=["data_dir", "restore"])

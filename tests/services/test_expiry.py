@@ -9,7 +9,7 @@ from processes import await_removal, expect_line, run, segments_of, started
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 PROGRAM = """
 import os, pathlib, signal, sys, time, dsm_native as dsm

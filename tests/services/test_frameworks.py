@@ -13,7 +13,7 @@ import pytest
 from processes import TIMEOUT_S, environment, eventually, free_port
 from units import unit_fixture  # noqa: F401
 
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 SHOP = """
 import os, time

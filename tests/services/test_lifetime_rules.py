@@ -18,7 +18,7 @@ from dsm_native._cluster.expiry import end_if_expired
 from dsm_native._native.lifetime import header, rules
 from dsm_native._store.checkpoints import latest, schedule
 from dsm_native._store.checkpoints.visits import attach_reader
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 SERVICE = """
 import os, sys, time, dsm_native as dsm

@@ -14,7 +14,7 @@ from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.nodes.launch import PACKAGE_PARENT
 from dsm_native._tasks.nodes.preparation import current_environment
 from dsm_native._tasks.residents import programs, registry
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 JOBS = """
 import os, time

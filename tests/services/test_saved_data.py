@@ -20,7 +20,7 @@ from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._cluster.dashboard.page import _state
 from dsm_native._native.lifetime import header
 from dsm_native._store.checkpoints import timer
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 start = partial(dsm.open, stripes=16, checkpoint_interval=3600)
 resume = partial(start, restore=True)

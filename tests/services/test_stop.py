@@ -23,8 +23,8 @@ from dsm_native._native.lifetime.header import IN_CHARGE
 from dsm_native._tasks.nodes.guard import Guard
 from dsm_native._tasks.residents import registry
 from dsm_native._tasks.residents.detached import DetachedFuture
-from dsm_native._tools.cli import main
 from dsm_native._tools.cli.service import stop
+from dsm_native.cli import main
 
 PRELUDE = """
 import os, signal, sys, time, dsm_native as dsm

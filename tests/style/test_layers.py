@@ -65,7 +65,7 @@ PYTHON_ORDER = [
     "_checkout", "_stored", "exceptions", "_native", "_base", "testing", "_values", "_store",
     "_tasks", "stores", "_etcd", "prometheus", "_cluster", "node", "resident_main",
     "_guard_actions", "_managers", "mp", "scale", "joblib_backend", "django", "cachelib", "flask",
-    "dogpile", "limits", "channels", "socketio", "torch", "__init__", "_tools", "__main__",
+    "dogpile", "limits", "channels", "socketio", "torch", "__init__", "_tools", "cli", "__main__",
 ]  # fmt: skip
 # The parts of the larger folders, low to high. "*" stands for all modules of the folder itself.
 INNER_ORDERS = {
@@ -162,11 +162,11 @@ def test_no_imports_form_a_cycle_at_run_time():
     TopologicalSorter(modules).prepare()  # CycleError names the modules of a cycle
 
 
-def test_only_public_modules_and_two_programs_lack_an_underscore():
-    """Every release finds a cluster's processes by the names of those programs."""
+def test_only_public_modules_and_three_programs_lack_an_underscore():
+    """`cli` is the command. Every release finds a cluster's processes by the other names."""
     entries = {package_of(module_of(path)) for path in found("dsm_native/**/*.py")}
     plain = {entry for entry in entries if not entry.startswith("_")}
-    assert plain == {*list_public(dsm.__doc__), "node", "resident_main"}
+    assert plain == {*list_public(dsm.__doc__), "cli", "node", "resident_main"}
 
 
 def module_of(path):

@@ -23,7 +23,7 @@ from processes import environment, eventually, run, segments_of
 import dsm_native as dsm
 from dsm_native._tools import chaos
 from dsm_native._tools.chaos import injectors, keys, levels, load, trial
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 from dsm_native.testing import Recorder
 
 SECONDS = length(14.0, 210.0, "DSM_CHAOS_SECONDS")
@@ -170,7 +170,7 @@ def test_exit_status_reports_the_verdict(capsys, monkeypatch):
 def test_a_named_cluster_is_left_as_it_was(name):
     with dsm.Cluster(nodes=3, name=name, faults=True) as cluster:
         cluster["mine"] = "untouched"
-        program = "from dsm_native._tools.cli import main; import sys; sys.exit(main())"
+        program = "from dsm_native.cli import main; import sys; sys.exit(main())"
         told = run(program, "chaos", name, "--kill", "--seconds", "1")
         assert told.returncode == 0, told.stdout + told.stderr
         assert cluster["mine"] == "untouched"

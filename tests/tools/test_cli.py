@@ -27,7 +27,7 @@ from processes import (
 )
 
 import dsm_native as dsm
-from dsm_native._tools import cli
+from dsm_native import cli
 from dsm_native.prometheus import generate_latest
 
 

@@ -15,7 +15,7 @@ import dsm_native as dsm
 from dsm_native._cluster.dashboard.history import History
 from dsm_native._cluster.dashboard.page import Page
 from dsm_native._store.health.metrics import CHANNELS_MAX, exposition
-from dsm_native._tools.cli import main
+from dsm_native.cli import main
 
 MB = 1_000_000
 

@@ -12,8 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import dsm_native as dsm
 from dsm_native._store.regions.trace import TracedMessage, chart
-from dsm_native._tools.cli import main
 from dsm_native._tools.cli.syntax import parse_duration, parse_input, parse_key, parse_value
+from dsm_native.cli import main
 from dsm_native.prometheus import Counter
 
 LITERALS = {

@@ -1,18 +1,11 @@
-"""The `dsm` command: its parser, its exit statuses and the smaller subcommands.
-
-The exit status is 0 on success, 1 if a problem was found, 2 for invalid usage, 130 after Ctrl-C and
-141 if the output pipe was closed. A command with several names continues after an error and exits
-with the highest status. `--json` prints one JSON value per line.
-"""
+"""The parser of the `dsm` command, and its smaller subcommands."""
 
 from __future__ import annotations
 
 import argparse
-import io
-import os
 import sys
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -21,12 +14,11 @@ from dsm_native._cluster.cluster import Cluster, visit
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
 from dsm_native._tools.cli import checkpoints, completion, inspection, objects, removal
-from dsm_native._tools.cli.output import emit, emit_error
+from dsm_native._tools.cli.output import emit
 from dsm_native._tools.cli.syntax import parse_duration
-from dsm_native.exceptions import DSMError, UsageError
+from dsm_native.exceptions import UsageError
 
 INTERRUPTED = 130  # 128 + SIGINT, as in shells
-PIPE_CLOSED = 141  # 128 + SIGPIPE
 
 
 def _stop(arguments: argparse.Namespace) -> int:
@@ -171,7 +163,7 @@ def _chaos(arguments: argparse.Namespace) -> int:
 
 
 def _completion(arguments: argparse.Namespace) -> int:
-    text = completion.script(_parser(), arguments.shell)
+    text = completion.script(build_parser(), arguments.shell)
     emit(arguments, text, [text], raw=True)
     return 0
 
@@ -321,7 +313,7 @@ def _add_trials(commands: Any, common: argparse.ArgumentParser) -> None:
     _add_chaos(commands, common)
 
 
-def _parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="dsm", description="Inspect and manage the dsm_native clusters on this machine."
     )
@@ -340,46 +332,3 @@ def _parser() -> argparse.ArgumentParser:
     )
     shell.add_argument("shell", type=str.lower, choices=completion.SHELLS)
     return parser
-
-
-def _run(parsed: argparse.Namespace) -> int:
-    """Run the command for one cluster, and report an error on standard error."""
-    try:
-        return int(parsed.run(parsed))
-    except BrokenPipeError:
-        raise
-    except (DSMError, OSError) as error:
-        text = error.args[0] if isinstance(error, KeyError) and error.args else error
-        emit_error(parsed, text)
-        return 2 if isinstance(error, UsageError) else 1
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the `dsm` command.
-
-    Args:
-        arguments: The words after `dsm`. Defaults to those of this process.
-
-    Returns:
-        The exit status.
-    """
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")
-    parsed = argparse.Namespace(command="")
-    try:
-        _parser().parse_args(arguments, parsed)
-        worst = 0
-        for name in getattr(parsed, "names", [getattr(parsed, "name", None)]):
-            parsed.name = name
-            worst = max(worst, _run(parsed))
-        return worst
-    except BrokenPipeError:
-        return PIPE_CLOSED
-    except KeyboardInterrupt:
-        emit_error(parsed, "interrupted")
-        return INTERRUPTED
-    finally:
-        try:
-            print(end="", flush=True)
-        except OSError:  # Python would report the error again at exit
-            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)

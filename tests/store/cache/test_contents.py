@@ -10,7 +10,7 @@ from pathlib import Path
 from old_caches import SIZES, VALUES
 
 import dsm_native as dsm
-from dsm_native._tools import cli
+from dsm_native import cli
 
 
 def test_restored_cache_has_the_entries_that_no_backing_store_has(tmp_path):

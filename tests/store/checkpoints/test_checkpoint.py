@@ -14,8 +14,8 @@ import pytest
 from processes import eventually
 
 import dsm_native as dsm
+from dsm_native import cli
 from dsm_native._store.checkpoints import directory
-from dsm_native._tools import cli
 
 
 def state(cluster):

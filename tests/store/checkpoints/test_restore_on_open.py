@@ -15,12 +15,12 @@ from children import Child
 from processes import await_exit, await_removal, eventually, remove_segments, run, segments_of, stop
 
 import dsm_native as dsm
+from dsm_native import cli
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._cluster.expiry import end_as_guard
 from dsm_native._cluster.restore import Loader
 from dsm_native._cluster.settings import ClusterSettings
 from dsm_native._native.cluster.file_holders import has_running_holder
-from dsm_native._tools import cli
 
 
 @pytest.fixture
