@@ -5,6 +5,9 @@ ours, and so are the classes of a pool's report. Every other name and submodule 
 library's.
 """
 
+# This folder imports `_base` and the layers below that, and `_tasks.shipping` at its first use.
+# Only manager.py imports more, because a pool needs no cluster.
+
 from __future__ import annotations
 
 import importlib

@@ -7,6 +7,8 @@ A metric can be defined before a cluster is open. It finds its cluster on first 
 this process has open, or the one named by `cluster=`.
 """
 
+# This folder imports `_store` and the layers below that.
+
 from dsm_native._store.health.metrics import CONTENT_TYPE as CONTENT_TYPE_LATEST
 from dsm_native.prometheus import multiprocess
 from dsm_native.prometheus.metrics import BUCKETS as BUCKETS

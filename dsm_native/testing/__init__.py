@@ -16,6 +16,8 @@ includes the few operations that prove it. Only the included protocols use the n
     print(check_linearizable(merge(directory)))
 """
 
+# This folder imports only `_native` and `exceptions`.
+
 import importlib
 from typing import TYPE_CHECKING, Any
 

@@ -4,6 +4,8 @@ PyTorch's own iterator and worker loop run unchanged, so the order, seeds and er
 Only the queues, the memory into which a batch is stacked and the mapping of frozen data differ.
 """
 
+# This folder imports `mp`, `_values` and the layers below that.
+
 from __future__ import annotations
 
 from typing import Any, TypeVar

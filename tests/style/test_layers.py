@@ -74,6 +74,13 @@ INNER_ORDERS = {
     "_tasks": ["shipping", "nodes", "scheduling", "residents"],
     "_cluster": ["dashboard", "*", "worker", "pools"],
 }
+# These public folders may import less than their places in PYTHON_ORDER allow.
+PUBLIC_MAY_IMPORT = {
+    "mp": ["_base", "_tasks.shipping"],
+    "torch": ["_base", "_values", "mp"],
+    "prometheus": ["_base", "_values", "_store"],
+    "testing": [],
+}
 
 
 def includes(path):
@@ -154,6 +161,16 @@ def list_upward_imports(module, source):
 @each(found("dsm_native/_etcd/*.py"))
 def test_etcd_names_tasks_only_in_annotations(path):
     assert "_tasks" not in map(package_of, imported_at_run_time(path))
+
+
+@pytest.mark.parametrize("folder", PUBLIC_MAY_IMPORT)
+def test_public_folder_imports_only_its_own_layers(folder):
+    allowed = (folder, "exceptions", "_native", *PUBLIC_MAY_IMPORT[folder])
+    prefixes = tuple(f"dsm_native.{name}." for name in allowed)
+    for path in found(f"dsm_native/{folder}/*.py"):
+        if module_of(path) != "dsm_native.mp.manager":  # its objects are in a cluster
+            for module in imported(ast.walk(ast.parse(text(path)))):
+                assert f"{module}.".startswith(prefixes), f"{relative(path)} imports {module}"
 
 
 def test_no_imports_form_a_cycle_at_run_time():
