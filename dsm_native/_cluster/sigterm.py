@@ -25,6 +25,7 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
+from dsm_native._base.suspension import delay_suspension
 from dsm_native._base.threads import Thread, guarded, unpatched
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster import members
@@ -154,6 +155,9 @@ def _pause_until(is_done: Callable[[], object], seconds: float) -> None:
 def _suspend_main_thread(*_: object) -> None:
     state = _state.get()
     if state.suspension or not state.listener:
+        return
+    if delay_suspension(_suspend_main_thread):
+        members.report_sigterm()
         return
     survived, state.suspension = state.survived, object()
     try:

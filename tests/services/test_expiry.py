@@ -112,6 +112,23 @@ time.sleep(60)
     assert (done.returncode, (tmp_path / "row").read_text()) == (-15, "value")
 
 
+def test_sigterm_during_a_flush_lets_it_finish_and_nothing_else(tmp_path, execute):
+    done = execute("""
+from dsm_native._cluster import sigterm
+sigterm.SUSPEND_S = 600
+write = save
+def save(key, value):
+    signal.raise_signal(signal.SIGTERM)
+    write(key, value)
+cache = open_cache(dsm.open(name))
+cache["row"] = "value"
+cache.flush()
+print("continued", flush=True)
+""")
+    assert (done.returncode, done.stdout, done.stderr) == (-signal.SIGTERM, "", "")
+    assert (tmp_path / "row").read_text() == "value"
+
+
 @pytest.mark.parametrize("call", ["submit(write)", "actor(Writer, restart=True).write()"])
 def test_sigterm_of_a_worker_flushes_the_cache(tmp_path, execute, call):
     done = execute(f"""

@@ -15,10 +15,13 @@ import contextlib
 import math
 import os
 import weakref
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import HandleSlot
+from dsm_native._base.suspension import run_unsuspended
 from dsm_native._native import hooks
 from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import Entry
@@ -114,16 +117,20 @@ class WriteBackCache(Cache[Key, Value]):
         """Save all dirty entries now. See `Cache.flush`."""
         timeout = optional_timeout(timeout)
         end = time.monotonic() + (math.inf if timeout is None else timeout)
-        run_locked(self._saving, timeout, lambda: self._save(self._dirty_tickets(), end))
+        self._run_saving(timeout, lambda: self._save(self._dirty_tickets(), end))
         unsaved = self._keys_of(self._dirty_tickets())
         return {key: self._failure(key, self._entry(key)).error for key in unsaved}
+
+    def _run_saving(self, timeout: float | None, save: Callable[[], object]) -> bool:
+        """Call `save` with the saving lock held. Return False if it was not granted in time."""
+        return run_unsuspended(partial(run_locked, self._saving, timeout, save))
 
     def _flush_in_background(self, timeout: float) -> None:
         def save() -> None:
             with self._maintenance.guard:
                 self._save(self._dirty_tickets(), time.monotonic() + timeout)
 
-        run_locked(self._saving, timeout, save)
+        self._run_saving(timeout, save)
 
     def _save_due(self) -> None:
         def save() -> None:
@@ -134,7 +141,7 @@ class WriteBackCache(Cache[Key, Value]):
 
         serve_request(self._handle, self.name, self._flush_in_background)
         if self._dirty_tickets(self._settings.flush_delay, 1):
-            run_locked(self._saving, 0, save)
+            self._run_saving(0, save)
 
     def _save_expired(self, key: Any) -> None:
         def save() -> None:
@@ -148,7 +155,7 @@ class WriteBackCache(Cache[Key, Value]):
 
         end = time.monotonic() + self._handle.lock_timeout
         while (found := self._entry(key)).dirty and self._has_expired(found):
-            if run_locked(self._saving, SLICE_S, save):
+            if self._run_saving(SLICE_S, save):
                 return
             if time.monotonic() >= end:
                 raise LockTimeoutError(
@@ -162,7 +169,7 @@ class WriteBackCache(Cache[Key, Value]):
         if store_is_full or self._dirty_count() > BACKLOG_MAX:
             limit = self._handle.lock_timeout if timeout is None else timeout
             most = None if store_is_full else BATCH
-            run_locked(self._saving, limit, lambda: self._save(self._dirty_tickets(0, most)))
+            self._run_saving(limit, lambda: self._save(self._dirty_tickets(0, most)))
 
     def _keys_of(self, tickets: list[int]) -> list[Any]:
         return [key for key in map(self._dirty_key, tickets) if key is not NO_VALUE]
