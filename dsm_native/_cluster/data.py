@@ -284,7 +284,8 @@ class Data(ClusterState):
         with self._recording_refusal():
             cache = self._caches[name] = open_cache(self._handle, name, settings)
         if cache._writes_back:
-            cast("Any", self)._protect_writes()
+            protect = cast("Any", cache)._protect_writes = cast("Any", self)._protect_writes
+            protect()
         return cache
 
     def _end_caches(self) -> None:

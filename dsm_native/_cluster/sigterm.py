@@ -3,7 +3,7 @@
 When a container's main process exits, the kernel kills the guard too, so no other process can save.
 The handler here stands in for SIG_DFL, and the `signal` module reports it as SIG_DFL. A handler of
 the program stays in place. If the program restores SIG_DFL and raises the signal again, as uvicorn
-does, this one takes over. A forked child starts with the real default action.
+does, this one takes over. A forked child has the real default action until it registers.
 
 A separate thread saves, because the interrupted code may hold a lock that the checkpoint needs. The
 Python handler only suspends the main thread. If any code of the program could run meanwhile, a new

@@ -129,6 +129,18 @@ print("continued", flush=True)
     assert (tmp_path / "row").read_text() == "value"
 
 
+def test_sigterm_of_a_forked_child_flushes_the_inherited_cache(execute):
+    done = execute("""
+cache = open_cache(dsm.open(name))
+if not (child := os.fork()):
+    cache["row"] = "value"
+    signal.raise_signal(signal.SIGTERM)
+    time.sleep(600)
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), os.listdir(folder))
+""")
+    assert (done.stdout, done.stderr) == ("-15 ['row']\n", "")
+
+
 @pytest.mark.parametrize("call", ["submit(write)", "actor(Writer, restart=True).write()"])
 def test_sigterm_of_a_worker_flushes_the_cache(tmp_path, execute, call):
     done = execute(f"""

@@ -71,6 +71,9 @@ class Failure(NamedTuple):
 class WriteBackCache(Cache[Key, Value]):
     """A `Cache` that was opened with `write="back"`."""
 
+    # Arranges the flush at SIGTERM, which a forked child does not inherit.
+    _protect_writes: Callable[[], None] | None = None
+
     def __init__(
         self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
     ) -> None:
@@ -96,6 +99,8 @@ class WriteBackCache(Cache[Key, Value]):
     def _start(self) -> None:
         self._storage.prepare()
         super()._start()
+        if self._protect_writes and os.getpid() != self._opener_pid:
+            self._protect_writes()
 
     def changing(self, *_keys: Key) -> NoReturn:
         """Raise UsageError. Only the cache itself may change its backing store."""
