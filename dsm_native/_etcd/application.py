@@ -585,6 +585,18 @@ _received_revisions: dict[str, int] = {}  # by URL, also for applications that a
 _opening = declare_lock()
 
 
+def _find_twin(application: Application) -> Application:
+    """Return an open application whose URL spells the same one differently, or else this one."""
+    for other in _applications.values():
+        if (
+            (other.name, other.host_name) == (application.name, application.host_name)
+            and not other.closed
+            and set(other._gateway.members).intersection(application._gateway.members)
+        ):
+            return other
+    return application
+
+
 def open_application(
     url: str, timeout_s: float, host_name: str | None, open_host: OpenHost
 ) -> Application:
@@ -602,6 +614,7 @@ def open_application(
             application._observed = max(
                 [_received_revisions.get(application.url, 0), *earlier_revisions]
             )
+            application._fences = _find_twin(application)._fences
             _applications[key] = application
             attached.add_application(application)
         application._open_count += 1

@@ -179,9 +179,10 @@ class EtcdQueue(Generic[Item]):
         return self._check_received(watcher.wait(QueueState.has_item, self._try_receive, deadline))
 
     async def _receive_async(self, timeout: Duration | None) -> tuple[Claim, Item]:
-        result = await self._watchers.get().wait_async(
-            QueueState.has_item, self._try_receive, deadline_after(timeout), self._undo_receive
-        )
+        with self._application._fences.get().share_with_calls():
+            result = await self._watchers.get().wait_async(
+                QueueState.has_item, self._try_receive, deadline_after(timeout), self._undo_receive
+            )
         return self._check_received(result)
 
     def _record_open(self, claim: Claim, item: Item) -> Item:

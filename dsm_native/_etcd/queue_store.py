@@ -181,7 +181,7 @@ class QueueStore:
 
     def delete(self) -> None:
         """Remove all keys of the queue."""
-        self._commit([], [{"request_delete_range": self._range("")}])
+        self._application._write({"success": [{"request_delete_range": self._range("")}]})
 
     # ---- producers -----------------------------------------------------------------------------
 
@@ -324,7 +324,7 @@ class QueueStore:
             "success": [range_request(item), *operations, put_request(holder, claim.token, lease)],
         }
         try:
-            reply = self._application._commit(request)
+            reply = self._application._write(request)
         except GoneError:  # this process was stopped or disconnected
             self._application._leases.drop(lease)
             return None

@@ -52,6 +52,43 @@ def test_write_needs_every_lock_of_its_thread(application, kind):
     assert read_all(application, region) != ({"a": 1}, 0, 0)
 
 
+REMOVALS = {
+    "get": lambda queue: queue.get(),
+    "get_async": lambda queue: asyncio.run(queue.get_async()),
+    "delete": lambda queue: queue.delete(),
+}
+
+
+@pytest.mark.parametrize("acknowledge", [False, True])
+@pytest.mark.parametrize("kind", REMOVALS)
+def test_thread_that_has_lost_a_lock_removes_no_item(application, kind, acknowledge):
+    name = f"removal {kind} {acknowledge}"
+    queue, lock = application.queue(name, acknowledge=acknowledge), application.lock(name)
+    queue.put(1)
+    lock.acquire()
+    expire(application, lock)
+    with pytest.raises(dsm.NotOwnerError, match="no longer held"):
+        REMOVALS[kind](queue)
+    with pytest.raises(dsm.NotOwnerError):
+        lock.release()
+    assert queue.qsize() == 1
+    with lock:
+        REMOVALS[kind](queue)
+    assert queue.qsize() == 0
+
+
+def test_lock_fences_the_application_under_a_url_with_other_options(application):
+    lock, url = application.lock("other URL"), application.url.partition("?")[0] + "?tls=false"
+    with dsm.open(url, host=application.host_name) as other:
+        lock.acquire()
+        expire(application, lock)
+        with pytest.raises(dsm.NotOwnerError, match="no longer held"):
+            other["other URL"] = 1
+        with pytest.raises(dsm.NotOwnerError):
+            lock.release()
+        other["other URL"] = 1
+
+
 def test_lost_lock_spares_other_threads_and_hides_no_other_error(application):
     region, lock = application.region("other errors"), application.lock("other errors")
     lock.acquire()
