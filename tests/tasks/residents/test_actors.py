@@ -192,6 +192,18 @@ def test_name_refuses_other_arguments_but_accepts_equal_ones(one):
     one.stop_actor(actor)
 
 
+def test_channel_is_the_same_argument_after_a_message(one):
+    def create(channel):
+        return one.actor(dict, kwargs={"news": one.channel(channel)}, name="publisher")
+
+    actor = create("published")
+    one.channel("published").put("message")
+    assert create("published") == actor
+    with pytest.raises(dsm.UsageError, match="other arguments"):
+        create("other")
+    one.stop_actor(actor)
+
+
 def test_method_that_waits_for_its_own_actor_raises(one):
     class Selfish:
         def ask(self, own, wait):
