@@ -196,7 +196,7 @@ class Saving(Residents):
     def _save_at_sigterm(self, is_exiting: bool) -> bool:
         """Flush the caches, and return whether a checkpoint has been taken too."""
         self._flush_abruptly()
-        is_saved = bool(self._saver_pids) and self._save_abruptly(is_exiting)
+        is_saved = os.getpid() in self._saver_pids and self._save_abruptly(is_exiting)
         for error in self._take_save_errors():  # the signal decides the status
             log_error("%s", error)
         return is_saved

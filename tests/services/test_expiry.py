@@ -141,6 +141,20 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), os.listdir(folder))
     assert (done.stdout, done.stderr) == ("-15 ['row']\n", "")
 
 
+def test_sigterm_of_a_forked_child_leaves_the_checkpoint_to_its_parent(execute):
+    done = execute("""
+cluster = dsm.open(name, data_dir=folder)
+cache = open_cache(cluster)
+if not (child := os.fork()):
+    type(cluster)._save_scheduled = lambda *_, **__: print("checkpoint", flush=True)
+    cache["row"] = "value"
+    signal.raise_signal(signal.SIGTERM)
+    time.sleep(600)
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+""")
+    assert (done.stdout, done.stderr) == ("-15\n", "")
+
+
 @pytest.mark.parametrize("call", ["submit(write)", "actor(Writer, restart=True).write()"])
 def test_sigterm_of_a_worker_flushes_the_cache(tmp_path, execute, call):
     done = execute(f"""
