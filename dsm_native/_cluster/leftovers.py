@@ -138,10 +138,15 @@ def _remove_other_layout(name: str, control: int, path: str, is_unused: bool) ->
             f"its memory may have unsaved writes; to save them, run `dsm stop {name}` with that "
             f"release; {discard}, and the service then starts from {path}"
         )
-    elif not _is_latest(control, path, find_intact(path)):
+    elif not _is_latest(control, path, state := find_intact(path)):
         cause = (
             f"{path} lacks its last checkpoint; to save the memory, move that directory away and "
             f"run `dsm stop {name}` with that release; {discard}"
+        )
+    elif state["format"] < 3:
+        cause = (
+            "its checkpoints lack its queues, counters, atomic arrays and detached tasks; drain or "
+            f"copy those with that release, and then run `dsm stop {name}`"
         )
     elif other_releases.stop(name, _END_TIMEOUT_S):
         cause = f"its nodes do not exit; run `dsm stop {name}`"

@@ -145,7 +145,8 @@ cdef object corruption_error(dsm_status status, const dsm_fault *fault, object s
     return exceptions.LayoutError(
         f"cannot attach to cluster {subject!r}: another release of dsm_native created it with "
         f"segment layout {fault.left}, and this release uses layout {fault.right}. To upgrade it: "
-        f"(1) with that release, run dsm_native.attach({subject!r}).checkpoint(DIR); "
+        "(1) with that release, drain the queues, copy the counters, and run "
+        f"dsm_native.attach({subject!r}).checkpoint(DIR); "
         f"(2) run `dsm stop {subject} --no-checkpoint`; (3) with this release, run "
         f"`dsm restore DIR {subject}`. If the data is not needed, step 2 is enough")
 

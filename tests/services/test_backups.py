@@ -19,6 +19,7 @@ from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clear_expired, control_of, read_state
+from dsm_native._cluster import leftovers
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native._native.lifetime import rules
 from dsm_native._store.checkpoints import checkpoint, directory, schedule
@@ -419,6 +420,16 @@ def test_cluster_of_another_layout_stays_unless_the_directory_has_its_data(backe
         assert segments_of(name)
         assert read_files(backed_up.path) == files
         child.kill()
+
+
+def test_other_layout_stays_if_its_checkpoints_hold_no_queues(backed_up, name, monkeypatch):
+    backed_up.change_layout()
+    state = leftovers.find_intact(str(backed_up.path)) | {"format": 2}
+    monkeypatch.setattr(leftovers, "find_intact", lambda path: state)
+    with pytest.raises(dsm.LayoutError, match="lack its queues"):
+        backed_up.order()
+    assert segments_of(name)
+    assert main(["stop", name]) == 0
 
 
 def test_sweep_spares_another_layout_that_appears_after_its_listing(backed_up, name):

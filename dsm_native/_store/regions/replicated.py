@@ -136,7 +136,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     Reads use the home replica and take no lock. A write returns when the home has applied it. The
     other replicas follow as soon as their links allow. A version is the timestamp of the write, and
-    is the same at every replica. docs/replication.md defines each method at each level.
+    is the same at every replica. The guide to replication defines each method at each level.
     """
 
     __slots__ = ()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import os
-import signal
 import threading
 import time
 from concurrent import futures
@@ -48,10 +47,6 @@ def look_up(_):
 
 def refuse():
     raise ValueError("will not start")
-
-
-def kill_me(_=None):
-    os.kill(os.getpid(), signal.SIGKILL)
 
 
 @pytest.fixture
