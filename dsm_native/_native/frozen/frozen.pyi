@@ -1,5 +1,5 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from types import GenericAlias
+from types import CodeType, GenericAlias
 from typing import Any, SupportsIndex, TypeVar, final, overload
 
 from typing_extensions import Buffer, disjoint_base
@@ -141,3 +141,17 @@ def open_view(
     owner: View | None = None,
     index: int = 0,
 ) -> View: ...
+
+@final
+class CodeScan:
+    def __init__(self, code: CodeType, roles: bytes, describe: Callable[[Any], str]) -> None: ...
+    @property
+    def digest(self) -> int: ...
+    @property
+    def chains(self) -> set[tuple[tuple[str, ...], bool]]: ...
+    @property
+    def assigned(self) -> set[tuple[tuple[str, ...], bool]]: ...
+    @property
+    def class_writes(self) -> set[str]: ...
+    @property
+    def imports(self) -> set[tuple[str, int, tuple[str, ...]]]: ...

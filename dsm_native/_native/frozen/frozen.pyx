@@ -19,6 +19,7 @@
 #   globals.pxi  the classes and functions that their pickles name
 #   samples.pxi  the views within the samples of a data loader
 #   private.pxi  writes to the arrays of an image
+#   code.pxi     the instructions of a function, for its fingerprint
 #
 # An image is complete before any view of it exists, so a kill leaves nothing to repair. Any number
 # of threads may read it. Stored pickles name `load_frozen`, `load_attribute` and `open_view`, which
@@ -152,6 +153,7 @@ include "file.pxi"
 include "globals.pxi"
 include "samples.pxi"
 include "private.pxi"
+include "code.pxi"
 
 dsm_mark_collections(FrozenDict, FrozenList)
 abc.Mapping.register(FrozenDict)

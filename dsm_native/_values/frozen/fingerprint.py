@@ -116,7 +116,7 @@ class Fingerprint:
 
     Attributes:
         digest: The hash.
-        bindings: By identity, each module's dict or class with the values that were read from it.
+        bindings: By identity, each module's dict, class or cell with the values that were read.
         reads: The owner, the name and the value of each variable that was read.
         functions: The program's functions that were reached.
         mutables: The identities of the reached objects whose state does not count.
@@ -139,6 +139,7 @@ class Fingerprint:
             self._numbers: dict[int, int] = {}
             self._definitions: list[Any] = []
             self._read: set[tuple[int, str]] = set()
+            self._descriptions: dict[tuple[int, str], Any] = {}  # of the variables
             self.bindings: dict[int, tuple[Any, dict[str, Any]]] = {}
             self.reads: list[tuple[Any, str, Any]] = []
             self.functions: list[FunctionType] = []
@@ -228,6 +229,8 @@ class Fingerprint:
         if id(value) in outer:
             return "cycle"
         if kind is set or kind is frozenset:
+            if {*map(type, value)} == {str}:
+                return kind.__name__, hash_text(ascii(sorted(value)))
             # Definitions get their numbers in this order, so it must not depend on addresses.
             return kind.__name__, sorted(ascii(self._describe(it)) for it in _sort_members(value))
         items = [*value.items()] if kind is dict else [*value]
@@ -301,7 +304,10 @@ class Fingerprint:
         """Describe a variable of a class, of a module's dict or of a cell."""
         if (key := (id(owner), name)) in self._variables or name in _LOCATIONS:
             return _MUTABLE
+        if key in self._descriptions:
+            return self._descriptions[key]
         description = _MUTABLE if value is ABSENT else self._describe_constant(value)
+        self._descriptions[key] = description
         if description is not _MUTABLE:
             self._read.add(key)
         self.reads.append((owner, name, value))

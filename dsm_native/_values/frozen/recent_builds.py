@@ -16,7 +16,8 @@ from typing import Any
 from dsm_native._values.frozen.fingerprint import ABSENT, Fingerprint, read_variable
 
 _ENTRIES_MAX = 32
-_CONSTANT_BYTES_MAX = 4096
+_KEY_CHARACTERS_MAX = 4096
+_CONSTANT_BYTES_MAX = 1 << 20  # that an entry may retain
 
 _entries: dict[object, _Entry] = {}
 
@@ -58,7 +59,7 @@ class _Entry:
 
     def is_small(self) -> bool:
         sized = (it for _, _, it in self._values if type(it) in (str, bytes, tuple, frozenset))
-        return all(sys.getsizeof(value) <= _CONSTANT_BYTES_MAX for value in sized)
+        return sum(map(sys.getsizeof, sized)) <= _CONSTANT_BYTES_MAX
 
     def is_current(self) -> bool:
         for owner, name, value in self._values:
@@ -78,7 +79,7 @@ def _outline(build: Callable[[], Any]) -> tuple[object, _Outline | None]:
     """Return the key. That of a function with only strings in its closure needs no walk."""
     if type(build) is FunctionType and not (build.__defaults__ or build.__kwdefaults__):
         values = [*map(read_variable, build.__closure__ or ())]
-        if {*map(type, values)} <= {str} and sum(map(len, values)) <= _CONSTANT_BYTES_MAX:
+        if {*map(type, values)} <= {str} and sum(map(len, values)) <= _KEY_CHARACTERS_MAX:
             return (id(build.__code__), id(build.__globals__), *values), None
     outline = _Outline(build)
     return outline.digest, outline

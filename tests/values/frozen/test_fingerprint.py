@@ -8,6 +8,7 @@ import itertools
 import linecache
 import os
 import sys
+import textwrap
 import types
 import weakref
 from functools import partial
@@ -60,6 +61,12 @@ PARTS = [
     "@_f = re.compile('#').sub\ndef @(): return int(@_f('', '123')) + $",
     "@_m = type(re)('settings')\n@_m.N = #\ndef @(): return @_m.N + $",
     "@_k = 0\ndef @():\n    global @_k\n    @_k += 1\n    return # + $",
+    "class @_c:\n    count = 0\n    def __init__(self): type(self).count += 1\n"
+    "@ = lambda: @_c() and # + $",
+    "class @_c:\n    count = 0\n    def __init__(s): s.__class__.count = s.count + 1\n"
+    "@ = lambda: @_c() and # + $",
+    "class @_c:\n    n = #\n    def new(cls):\n        it = cls()\n        it.n += $\n"
+    "        return it\n@ = lambda: @_c.new(@_c).n",
     "class @_c: count = 0\ndef @():\n    @_c.count += 1\n    return # + $",
 ]
 COUNT = 5
@@ -185,11 +192,20 @@ def test_constant_behind_a_lazy_import_counts():
 
 
 def test_names_in_compiled_code_are_read_as_dis_reads_them():
-    code = compile(Path(pytest.__file__).read_text() + "\nos.path.sep.x = sys.y()", "", "exec")
-    names = [it.argval for it in dis.get_instructions(code) if it.opname in bytecode._NAMED]
-    assert [
-        it for name, it in bytecode._read_instructions(code) if name in bytecode._NAMED
-    ] == names
+    many = "".join(f"n{it}.a{it}.call({it + 1000})\n" for it in range(300))  # with EXTENDED_ARG
+    code = compile(f"def main():\n{textwrap.indent(many, ' ')}", "", "exec").co_consts[0]
+    loads = "LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD"
+    names = [it.argval for it in dis.get_instructions(code) if it.opname in loads]
+    chains = {(tuple(names[at : at + 3]), False) for at in range(0, 900, 3)}
+    assert bytecode.summarize(code).chains == chains
+
+
+def test_second_open_does_not_walk_the_code_again(monkeypatch):
+    program = load("WORDS = frozenset(map(str, range(500)))\ndef main(): return [len(WORDS)]")
+    for _ in range(2):
+        dsm.open_frozen("t", build=program.main)
+    monkeypatch.delattr(Fingerprint, "_describe_function")
+    assert dsm.open_frozen("t", build=program.main) == [500]
 
 
 def test_fingerprint_is_the_same_under_every_hash_seed():
