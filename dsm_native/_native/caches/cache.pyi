@@ -186,11 +186,7 @@ class Parameters:
 @final
 class Bindings:
     def __new__(
-        cls,
-        owner: type | dict[str, Any],
-        values: dict[str, Any],
-        others: Bindings | None,
-        functions: tuple[Any, ...] = (),
+        cls, variables: list[tuple[Any, dict[str, Any]]], functions: list[Any]
     ) -> Bindings: ...
     def are_current(self) -> bool: ...
 

@@ -199,95 +199,149 @@ cdef extern from *:
     #define dsm__dict_version(mapping) 0
     #endif
     #define dsm__type_dict(kind) (((PyTypeObject *)(kind))->tp_dict)
+    #define dsm__code_place(function) (&((PyFunctionObject *)(function))->func_code)
+    #define dsm__cell_place(cell) (&((PyCellObject *)(cell))->ob_ref)
     """
-    uint64_t dict_version "dsm__dict_version"(object mapping) noexcept  # 0 if it is unknown
+    uint64_t dict_version "dsm__dict_version"(PyObject *mapping) noexcept  # 0 if it is unknown
     PyObject *type_dict "dsm__type_dict"(object kind) noexcept
-    PyObject *PyFunction_GET_CODE(PyObject *function) noexcept
-    PyObject *PyTuple_GET_ITEM(object items, Py_ssize_t index) noexcept
+    PyObject **code_place "dsm__code_place"(object function) noexcept
+    PyObject **cell_place "dsm__cell_place"(object cell) noexcept
+    bint PyCell_Check(object value) noexcept
     bint PyDict_Next(object mapping, Py_ssize_t *position, PyObject **key,
                      PyObject **value) noexcept
+
+
+cdef struct Pointer:  # to the code of a function, or to the content of a cell
+    PyObject **place
+    PyObject *value
 
 
 cdef struct Binding:
     Py_ssize_t position  # in the namespace, which is faster to check than a lookup
     PyObject *name
-    PyObject *value
+    PyObject *value  # NULL if the name must be absent
+
+
+cdef struct Namespace:
+    PyObject *names
+    uint64_t version  # at the last successful check
+    Binding *first
+    Binding *end
+
+
+cdef inline PyObject *point_to(object value) noexcept:
+    if value is MISSING:
+        return NULL
+    return <PyObject *>value
+
+
+cdef bint match_namespace(Namespace *namespace) except -1:
+    cdef Py_ssize_t position
+    cdef PyObject *key
+    cdef PyObject *value
+    cdef Binding *binding = namespace.first
+    cdef dict names = <dict>namespace.names
+    with cython.critical_section(names):
+        while binding != namespace.end:
+            position = binding.position
+            if binding.value == NULL:
+                if <object>binding.name in names:
+                    return False
+            elif (not PyDict_Next(names, &position, &key, &value)
+                  or key != binding.name or value != binding.value):
+                return False
+            binding += 1
+    return True
 
 
 @cython.final
 cdef class Bindings:
-    """Notices that a name of a module or a class has got another value.
+    """Notices that a variable has got another value. Each hit checks it, so it has flat arrays.
 
     Args:
-        owner: A class, or the dict of a module.
-        values: The expected value of each name, or the missing marker.
-        others: The bindings of further namespaces, or None.
+        variables: Pairs of an owner and the expected value of each name, or the missing marker.
+            An owner is a class, the dict of a module, or a cell.
         functions: Functions whose code must stay too. IPython's autoreload replaces it in place.
     """
 
-    cdef dict namespace
-    cdef list retained, absent
-    cdef tuple functions, codes
+    cdef list retained
+    cdef Pointer *pointers
+    cdef Namespace *namespaces
     cdef Binding *bindings
-    cdef Py_ssize_t count
-    cdef uint64_t version  # of the namespace at the last successful check
-    cdef Bindings others
+    cdef Py_ssize_t pointer_count, namespace_count, binding_count
 
-    def __cinit__(self, owner, dict values not None, Bindings others, tuple functions=()):
+    def __cinit__(self, list variables not None, list functions not None):
+        cdef Py_ssize_t count = sum([len(values) for _, values in variables])
+        self.retained = [variables, functions]
+        self.pointers = <Pointer *>PyMem_Malloc((count + len(functions)) * sizeof(Pointer))
+        self.namespaces = <Namespace *>PyMem_Malloc(len(variables) * sizeof(Namespace))
+        self.bindings = <Binding *>PyMem_Malloc(count * sizeof(Binding))
+        if self.pointers == NULL or self.namespaces == NULL or self.bindings == NULL:
+            raise MemoryError()
+        for function in functions:
+            self.add_pointer(code_place(function), function.__code__)
+        for owner, values in variables:
+            if PyCell_Check(owner):
+                for value in values.values():
+                    self.add_pointer(cell_place(owner), value)
+            else:
+                self.add_namespace(<dict>type_dict(owner) if isinstance(owner, type) else owner,
+                                   values)
+
+    def __dealloc__(self):
+        PyMem_Free(self.pointers)
+        PyMem_Free(self.namespaces)
+        PyMem_Free(self.bindings)
+
+    cdef int add_pointer(self, PyObject **place, object value) except -1:
+        self.retained.append(value)
+        self.pointers[self.pointer_count] = Pointer(place, point_to(value))
+        self.pointer_count += 1
+        return 0
+
+    cdef int add_namespace(self, dict names, dict values) except -1:
         cdef Py_ssize_t position = 0, start = 0
         cdef PyObject *key
         cdef PyObject *value
-        self.namespace = <dict>type_dict(owner) if isinstance(owner, type) else owner
-        self.others, self.retained = others, [*values.values()]
-        self.functions, self.codes = functions, tuple([it.__code__ for it in functions])
-        self.absent = [name for name in values if values[name] is MISSING]
-        self.bindings = <Binding *>PyMem_Malloc(len(values) * sizeof(Binding) + 1)
-        if self.bindings == NULL:
-            raise MemoryError()
-        with cython.critical_section(self.namespace):
-            while self.count < len(values) and PyDict_Next(self.namespace, &position, &key, &value):
-                if type(<object>key) is str and <object>key in values:
-                    self.retained.append(<object>key)
-                    value = <PyObject *>values[<object>key]
-                    self.bindings[self.count] = Binding(start, key, value)
-                    self.count += 1
+        cdef Binding *first = self.bindings + self.binding_count
+        cdef dict pending = values.copy()
+        self.retained.append(names)
+        with cython.critical_section(names):
+            while pending and PyDict_Next(names, &position, &key, &value):
+                if type(<object>key) is str and pending.get(<object>key, MISSING) is not MISSING:
+                    self.add_binding(start, <object>key, pending.pop(<object>key))
                 start = position
+        for name in pending:
+            self.add_binding(0, name, pending[name])
+        self.namespaces[self.namespace_count] = Namespace(
+            <PyObject *>names, 0, first, self.bindings + self.binding_count)
+        self.namespace_count += 1
+        return 0
 
-    def __dealloc__(self):
-        PyMem_Free(self.bindings)
-
-    cdef bint match(self) except -1:
-        cdef Py_ssize_t index, position
-        cdef PyObject *key
-        cdef PyObject *value
-        with cython.critical_section(self.namespace):
-            for index in range(self.count):
-                position = self.bindings[index].position
-                if (not PyDict_Next(self.namespace, &position, &key, &value)
-                        or key != self.bindings[index].name or value != self.bindings[index].value):
-                    return False
-        for name in self.absent:
-            if name in self.namespace:
-                return False
-        return True
+    cdef int add_binding(self, Py_ssize_t position, object name, object value) except -1:
+        self.retained += name, value
+        self.bindings[self.binding_count] = Binding(position, <PyObject *>name, point_to(value))
+        self.binding_count += 1
+        return 0
 
     cpdef bint are_current(self) except -1:
-        """Return whether all names have their expected values. A false alarm is possible."""
+        """Return whether all variables have their expected values. A false alarm is possible."""
         cdef uint64_t version
         cdef Py_ssize_t index
-        while self is not None:
-            for index in range(len(self.functions)):
-                if (PyFunction_GET_CODE(PyTuple_GET_ITEM(self.functions, index))
-                        != PyTuple_GET_ITEM(self.codes, index)):
-                    return False
-            version = dict_version(self.namespace)
-            if not version or version != self.version:
-                if not self.match():
+        cdef size_t difference = 0
+        cdef Pointer *pointers = self.pointers
+        cdef Namespace *namespace
+        for index in range(self.pointer_count):
+            difference |= <size_t>pointers[index].place[0] ^ <size_t>pointers[index].value
+        for index in range(self.namespace_count):
+            namespace = self.namespaces + index
+            version = dict_version(namespace.names)
+            if not version or version != namespace.version:
+                if not match_namespace(namespace):
                     return False
                 if version:
-                    self.version = version
-            self = self.others
-        return True
+                    namespace.version = version
+        return not difference
 
 
 # Parts of a call's id that equal no argument.

@@ -173,12 +173,12 @@ def _identity(function: Callable[..., Any], variant: str) -> str:
 
 
 def _watch(*fingerprints: Fingerprint) -> Bindings:
-    functions = tuple(it for code in fingerprints for it in code.functions)
-    bindings: Bindings | None = None
-    for owner, values in (it for code in fingerprints for it in code.bindings.values()):
-        expected = {name: _MISSING if it is ABSENT else it for name, it in values.items()}
-        bindings = Bindings(owner, expected, bindings, () if bindings else functions)
-    return bindings or Bindings({}, {}, None, functions)
+    variables = [
+        (owner, {name: _MISSING if it is ABSENT else it for name, it in values.items()})
+        for code in fingerprints
+        for owner, values in code.bindings.values()
+    ]
+    return Bindings(variables, [it for code in fingerprints for it in code.functions])
 
 
 def _read_parameters(function: Callable[..., Any]) -> Parameters:

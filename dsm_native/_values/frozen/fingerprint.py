@@ -316,8 +316,7 @@ class Fingerprint:
         return description
 
     def _watch(self, owner: Any, name: str, value: Any) -> None:
-        if isinstance(owner, dict | type):
-            self.bindings.setdefault(id(owner), (owner, {}))[1][name] = value
+        self.bindings.setdefault(id(owner), (owner, {}))[1][name] = value
 
     def _follow(self, function: FunctionType, chain: Chain, is_free: bool) -> Iterator[Any]:
         """Yield the owner, the name and the value of each step through the program's modules."""

@@ -345,6 +345,17 @@ def test_later_definition_counts_at_once_unless_there_is_a_version(edit, version
     assert len(calls) == 1 + (version is None)
 
 
+def test_later_value_of_a_closure_variable_counts_at_once():
+    @dsm.memoize("results")
+    def price(net):
+        return net + tax
+
+    prices = []
+    for tax in 7, 7, 19:  # noqa: B007 - `price` reads it
+        prices.append(price(100))
+    assert prices == [107, 107, 119]
+
+
 def test_another_version_has_its_own_results():
     prices = [define(SHOP, TAX=7, VERSION=version)["price"](1) for version in "121"]
     assert (prices, calls) == ([13] * 3, [1, 1])
