@@ -35,7 +35,7 @@ from dsm_native._store.cache.settings import CacheSettings, check_cache_name, op
 from dsm_native._store.cache.variants import list_variants, record_variant
 from dsm_native._stored import stably_named
 from dsm_native._values.frozen.bytecode import summarize
-from dsm_native._values.frozen.fingerprint import ABSENT, Fingerprint
+from dsm_native._values.frozen.fingerprint import ABSENT, MEMOIZED_VERSION, Fingerprint
 from dsm_native.exceptions import (
     ArgumentTypeError,
     ClusterNotFoundError,
@@ -473,6 +473,8 @@ def _memoized(
 
     plain = called if key_function is None else keyed
     wrapper = functools.wraps(function)(awaited if inspect.iscoroutinefunction(function) else plain)
+    if version is not None:
+        setattr(wrapper, MEMOIZED_VERSION, subject.version)
     for method in (cache_info, cache_clear, cache_invalidate):
         method.__doc__ = getattr(Memoized, method.__name__).__doc__
         setattr(wrapper, method.__name__, method)

@@ -1,9 +1,12 @@
 """Identifies the code that computes a stored result, for `memoize` and `open_frozen`.
 
 A fingerprint covers some functions, and by name the program's own functions, classes and constants
-that they reach. A library's definitions count by their names. A mutable object counts by its class,
-and a callable one also by the program's functions among its attributes. A variable that the reached
-code assigns does not count, since each call would change it.
+that they reach. A library's definitions count by their names. A variable that the reached code
+assigns does not count, since each call would change it.
+
+A mutable object counts by its class and by the program's code that it *holds*, as a table of
+handlers does. Held code is described last, and only if no name has reached it. The reached code can
+therefore fill a list with its own instances and closures without changing the fingerprint.
 
 The walk calls no code of the program, and imports only the modules behind a reached `lazy import`.
 """
@@ -20,15 +23,18 @@ import types
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from types import (
     BuiltinFunctionType,
     CellType,
     CodeType,
     FunctionType,
     GetSetDescriptorType,
+    MappingProxyType,
     MemberDescriptorType,
     MethodType,
     ModuleType,
+    SimpleNamespace,
 )
 from typing import Any
 
@@ -36,8 +42,10 @@ from dsm_native._native.frozen.frozen import hash_bytes
 from dsm_native._values.frozen.bytecode import Chain, describe_literal, hash_text, summarize
 
 ABSENT: Any = object()
+MEMOIZED_VERSION = "_memoized_version"  # an attribute, which counts for the function's callers
 _MUTABLE = "mutable"
 _LITERALS = {str, int, float, bool, type(None), complex, range, type(...)}
+_HELD_PARTS_MAX = 1000  # that are searched in one object, which may be large data
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # of Python 3.15, as is the next
 _FROZEN_DICT = getattr(builtins, "frozendict", None)
 _STANDARD_FOLDER = os.path.dirname(enum.__file__ or os.devnull) + "/"
@@ -51,13 +59,15 @@ _VALUES = {
     "ipaddress": ("IPv4Address", "IPv6Address", "IPv4Network", "IPv6Network"),
     "numpy": ("generic", "dtype"),
     "operator": ("attrgetter", "itemgetter", "methodcaller"),
-    "pandas": ("Period", "Interval"),
+    "pandas": ("Period", "Interval", "BaseOffset"),
     "pathlib": ("PurePath",),
     "re": ("Pattern",),
+    "string": ("Template",),
     "struct": ("Struct",),
     "torch": ("dtype", "device"),
     "uuid": ("UUID",),
 }
+_TEXT_FIELDS = {"re": ("pattern", "flags"), "string": ("template",), "struct": ("format",)}
 # The attributes that define the other immutable types of the standard library.
 _FIELDS: dict[type, tuple[str, ...]] = {
     MethodType: ("__func__", "__self__"),
@@ -68,6 +78,9 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     functools.singledispatchmethod: ("dispatcher",),
     slice: ("start", "stop", "step"),
 }
+# The attributes of a field of dataclasses or pydantic that affect its values.
+_FIELD_SETTINGS = ["default", "default_factory", "metadata", "init", "repr", "compare", "kw_only"]
+_FIELD_SETTINGS += "validation_alias", "serialization_alias", "exclude"
 
 
 def is_installed(name: str, path: str | None) -> bool:
@@ -105,72 +118,20 @@ def _is_generated(function: FunctionType) -> bool:
     return is_of_tuple or function.__code__.co_qualname.startswith("__create_fn__")
 
 
-class Fingerprint:
-    """The hash of some callables and of all that they reach.
+class Program:
+    """Distinguishes the program's own code from that of libraries.
 
     Args:
-        roots: The callables. The packages that define them count as the program's own, except for
-            a release from an index, which counts by its version.
-        hash_code: Returns the hash of a code object. The default depends on Python's version.
-        package: The only installed package that counts so, in place of those.
-
-    Attributes:
-        digest: The hash.
-        bindings: By identity, each module's dict, class or cell with the values that were read.
-        reads: The owner, the name and the value of each variable that was read.
-        functions: The program's functions that were reached.
-        mutables: The identities of the reached objects whose state does not count.
-        late_files: The files of the program's modules that the code imports as it runs.
+        packages: The installed packages that count as its own.
     """
 
-    def __init__(
-        self,
-        *roots: Any,
-        hash_code: Callable[[CodeType], int] = lambda code: summarize(code).digest,
-        package: str | None = None,
-    ) -> None:
-        self._hash_code = hash_code
-        packages = map(_find_package, roots) if package is None else [package]
-        releases = {it: _find_release(it) for it in packages if not is_installed(it, None)}
-        self._packages = {package for package, version in releases.items() if version is None}
-        self._variables: set[tuple[int, str]] = set()  # by the identity of their namespace or cell
-        self._records: set[int] = set()  # the frozen records that are being described
-        while True:
-            self._numbers: dict[int, int] = {}
-            self._definitions: list[Any] = []
-            self._read: set[tuple[int, str]] = set()
-            self._descriptions: dict[tuple[int, str], Any] = {}  # of the variables
-            self.bindings: dict[int, tuple[Any, dict[str, Any]]] = {}
-            self.reads: list[tuple[Any, str, Any]] = []
-            self.functions: list[FunctionType] = []
-            self.mutables: set[int] = set()
-            self.late_files: dict[str, None] = {}
-            parts = [self._describe(root) for root in roots]
-            parts += map(self._describe_definition, self._definitions)  # which grows meanwhile
-            if self._variables.isdisjoint(self._read):
-                break
-        self.digest = hash_text(ascii((parts, [*filter(None, releases.values())])))
+    def __init__(self, packages: set[str]) -> None:
+        self.packages = packages
 
     def is_own(self, name: Any, path: str | None) -> bool:
         """Return whether a module counts as a part of the program."""
         name = str(name)
-        return name.partition(".")[0] in self._packages or not is_installed(name, path)
-
-    def covers_only(self, function: Any) -> bool:
-        """Return whether no definition or constant of the program counts outside a function."""
-        return (
-            self.functions == [function] * (type(function) is FunctionType)
-            and all(type(it) is FunctionType for it in self._definitions)
-            and not any(type(by) is not CellType and self._is_data(it) for by, _, it in self.reads)
-            and not self.late_files
-        )
-
-    def _is_data(self, value: Any) -> bool:
-        """Return whether a variable counts by more than the name of a definition."""
-        if type(value) is BuiltinFunctionType:
-            return not issubclass(type(value.__self__), ModuleType | type(None))
-        is_definition = issubclass(type(value), type | FunctionType | ModuleType)
-        return not (is_definition or value is ABSENT or id(value) in self.mutables)
+        return name.partition(".")[0] in self.packages or not is_installed(name, path)
 
     def _is_own_namespace(self, names: dict[str, Any]) -> bool:
         path = names.get("__file__")
@@ -188,11 +149,113 @@ class Fingerprint:
             _read_attributes(module)
         )
 
+    def list_held(self, value: Any) -> list[Any]:
+        """Return the program's functions and classes in an object's items and attributes.
+
+        The objects of libraries are not searched, since a logger or an application holds much
+        unrelated code.
+        """
+        parts, held = [value], {}
+        is_own: Callable[[type], bool] = functools.cache(self._is_own_class)
+        for part in parts:  # which grows meanwhile
+            if (kind := type(part)) in _LITERALS:
+                continue
+            if kind is FunctionType:
+                if self._is_own_namespace(part.__globals__):
+                    held[id(part)] = part
+            elif is_own(definition := part if issubclass(kind, type) else kind):
+                held[id(definition)] = definition
+            if len(parts) < _HELD_PARTS_MAX and not issubclass(kind, type):
+                has_own_state = kind is SimpleNamespace or is_own(kind)
+                attributes = _read_attributes(part).values() if has_own_state else ()
+                with suppress(RuntimeError):  # another thread has resized it
+                    parts += islice(_iterate_parts(part), _HELD_PARTS_MAX - len(parts))
+                    parts += islice(attributes, _HELD_PARTS_MAX - len(parts))
+        return [*held.values()]
+
+
+class Fingerprint(Program):
+    """The hash of some callables and of all that they reach.
+
+    Args:
+        roots: The callables. The packages that define them count as the program's own, except for
+            a release from an index, which counts by its version.
+        hash_code: Returns the hash of a code object. The default depends on Python's version.
+        package: The only installed package that counts so, in place of those.
+
+    Attributes:
+        digest: The hash.
+        bindings: By identity, each module's dict, class or cell with the values that were read.
+        reads: The owner, the name and the value of each variable that was read.
+        functions: The program's functions that were reached.
+        mutables: The identities of the reached objects whose state does not count.
+        holders: By the identity of such an object, the code that it holds besides its class.
+        late_files: The files of the program's modules that the code imports as it runs.
+    """
+
+    def __init__(
+        self,
+        *roots: Any,
+        hash_code: Callable[[CodeType], int] = lambda code: summarize(code).digest,
+        package: str | None = None,
+    ) -> None:
+        self._hash_code = hash_code
+        packages = map(_find_package, roots) if package is None else [package]
+        releases = {it: _find_release(it) for it in packages if not is_installed(it, None)}
+        super().__init__({package for package, version in releases.items() if version is None})
+        self._variables: set[tuple[int, str]] = set()  # by the identity of their namespace or cell
+        self._records: set[int] = set()  # the frozen records that are being described
+        while True:
+            self._numbers: dict[int, int] = {}
+            self._definitions: list[Any] = []
+            self._read: set[tuple[int, str]] = set()
+            self._descriptions: dict[tuple[int, str], Any] = {}  # of the variables
+            self.bindings: dict[int, tuple[Any, dict[str, Any]]] = {}
+            self.reads: list[tuple[Any, str, Any]] = []
+            self.functions: list[FunctionType] = []
+            self.mutables: set[int] = set()
+            self.holders: dict[int, list[Any]] = {}
+            self.late_files: dict[str, None] = {}
+            parts = [self._describe(root) for root in roots]
+            parts += self._describe_definitions()
+            if self._variables.isdisjoint(self._read):
+                break
+        self.digest = hash_text(ascii((parts, [*filter(None, releases.values())])))
+
+    def covers_only(self, function: Any) -> bool:
+        """Return whether no definition or constant of the program counts outside a function."""
+        return (
+            self.functions == [function] * (type(function) is FunctionType)
+            and all(type(it) is FunctionType for it in self._definitions)
+            and not any(type(by) is not CellType and self._is_data(it) for by, _, it in self.reads)
+            and not self.late_files
+        )
+
+    def _is_data(self, value: Any) -> bool:
+        """Return whether a variable counts by more than the name of a definition."""
+        if type(value) is BuiltinFunctionType:
+            return not issubclass(type(value.__self__), ModuleType | type(None))
+        is_definition = issubclass(type(value), type | FunctionType | ModuleType)
+        return not (is_definition or value is ABSENT or id(value) in self.mutables)
+
     def _refer(self, definition: Any) -> tuple[str, int]:
         if id(definition) not in self._numbers:
             self._numbers[id(definition)] = len(self._definitions)
             self._definitions.append(definition)
         return "definition", self._numbers[id(definition)]
+
+    def _describe_definitions(self) -> Iterator[Any]:
+        """Describe the named definitions, and then the held ones. Their list grows meanwhile."""
+        for count, definition in enumerate(self._definitions, 1):
+            yield self._describe_definition(definition)
+            if count == len(self._definitions) and self.holders:
+                self._refer_to_held()
+
+    def _refer_to_held(self) -> None:
+        reached = tuple(f"{_locate_code(it)}.<locals>." for it in self.functions)
+        for held in _sort_members([it for found in self.holders.values() for it in found]):
+            if type(held) is not FunctionType or not _locate_code(held).startswith(reached):
+                self._refer(held)
 
     # ---- values ---------------------------------------------------------------------------------
 
@@ -219,6 +282,8 @@ class Fingerprint:
         if issubclass(kind, BuiltinFunctionType):
             is_method = not issubclass(type(owner := value.__self__), ModuleType | type(None))
             return _name_definition(value), is_method and self._describe(owner)
+        if _is_type_expression(value):
+            return self._describe_argument(_list_types(value))
         return self._describe_instance(value)
 
     def _describe_argument(self, value: Any, outer: tuple[int, ...] = ()) -> Any:
@@ -250,7 +315,10 @@ class Fingerprint:
             state = self._refer_to_own_functions(_read_attributes(value).copy().values()) or None
         if state is not None:
             return self._describe(kind), state
-        self.mutables.add(id(value))
+        if id(value) not in self.mutables:
+            self.mutables.add(id(value))
+            if held := [it for it in self.list_held(value) if it is not kind]:
+                self.holders[id(value)] = held
         return (self._refer(kind), _MUTABLE) if self._is_own_class(kind) else _MUTABLE
 
     def _refer_to_own_functions(self, values: Iterable[Any]) -> list[Any]:
@@ -268,7 +336,8 @@ class Fingerprint:
         for base in str, int, float, bytes, tuple:
             if issubclass(kind, base):
                 return self._describe_constant(vars(base)["__getnewargs__"](value))
-        if kind is _FROZEN_DICT:
+        is_proxy = kind is MappingProxyType and type(gc.get_referents(value)[0]) is dict
+        if is_proxy or kind is _FROZEN_DICT:
             return self._describe_constant((*value.items(),))
         if (names := _list_frozen_fields(kind)) is not None:
             return self._describe_record(value, names)
@@ -291,8 +360,8 @@ class Fingerprint:
         return description
 
     def _describe_library_value(self, value: Any, package: str) -> Any:
-        if package in ("re", "struct"):
-            return (value.pattern, value.flags) if package == "re" else value.format
+        if package in _TEXT_FIELDS:
+            return [getattr(value, name, None) for name in _TEXT_FIELDS[package]]
         if package == "numpy" and hasattr(value, "tobytes"):  # its text depends on print options
             return str(value.dtype), value.tobytes()
         zone = getattr(value, "tzinfo", None) if package == "datetime" else None
@@ -308,10 +377,10 @@ class Fingerprint:
             return self._descriptions[key]
         description = _MUTABLE if value is ABSENT else self._describe_constant(value)
         self._descriptions[key] = description
-        if description is not _MUTABLE:
+        if counts := description is not _MUTABLE or id(value) in self.holders:
             self._read.add(key)
         self.reads.append((owner, name, value))
-        if description is not _MUTABLE or (value is ABSENT and name not in vars(builtins)):
+        if counts or (value is ABSENT and name not in vars(builtins)):
             self._watch(owner, name, value)
         return description
 
@@ -463,6 +532,10 @@ def read_variable(owner: Any, name: str = "") -> Any:
         return ABSENT
 
 
+def _locate_code(function: FunctionType) -> str:
+    return f"{function.__code__.co_filename}:{function.__code__.co_qualname}"
+
+
 def _sort_members(members: Any) -> list[Any]:
     def rank(member: Any) -> str:
         is_named = issubclass(type(member), type | FunctionType | enum.Enum)
@@ -471,13 +544,28 @@ def _sort_members(members: Any) -> list[Any]:
     return sorted(members, key=rank)
 
 
+def _iterate_parts(value: Any) -> Iterable[Any]:
+    """Return the items of a container, or what a wrapper calls. No override of a subclass runs."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        return dict.values(value)
+    for base in list, tuple, set, frozenset:
+        if issubclass(kind, base):
+            return vars(base)["__iter__"](value)  # type: ignore[no-any-return]
+    if kind is functools.partial:
+        return value.func, value.args, value.keywords
+    if kind is MethodType:
+        return value.__func__, value.__self__
+    return [_read_attributes(value).get("__wrapped__")] if callable(value) else ()
+
+
 def _list_wrapped(function: FunctionType) -> list[Any]:
     """Return the functions that a library's wrapper calls."""
     attributes = vars(function)
     if "registry" in attributes and "dispatch" in attributes:  # of `functools.singledispatch`
         return [*attributes["registry"].items()]
     if "__wrapped__" in attributes:
-        return [attributes["__wrapped__"]]
+        return [attributes["__wrapped__"], attributes.get(MEMOIZED_VERSION)]
     values = map(read_variable, function.__closure__ or ())
     return [value for value in values if type(value) is FunctionType]
 
@@ -496,17 +584,34 @@ def _list_frozen_fields(kind: Any) -> list[str] | None:
 def _list_fields(kind: type) -> list[Any]:
     """Return the members of an enum, or the fields of a record with their types and defaults."""
     names = vars(kind)
-    tables = "_fields", "_field_defaults", "__struct_defaults__", "_member_map_"
+    tables = "_fields", "_field_defaults", "__struct_defaults__", "_member_map_", "model_config"
     fields = [names.get(name) for name in tables]
     for table in "__dataclass_fields__", "__pydantic_fields__":
         for name, field in names.get(table, {}).items():
-            fields.append((name, field.default, field.default_factory))
+            settings = [getattr(field, it, None) for it in _FIELD_SETTINGS]
+            # pydantic has resolved the annotations that are strings.
+            fields.append((name, settings, _list_types(getattr(field, "annotation", None))))
     with suppress(NameError):  # Python 3.14 evaluates annotations here
         if names.keys() & {"__annotations__", "__annotate_func__"}:
             fields += [(name, _list_types(it)) for name, it in kind.__annotations__.items()]
     return fields
 
 
+def _is_type_expression(value: Any) -> bool:
+    kind = type(value)
+    is_native = issubclass(kind, (types.GenericAlias, types.UnionType))
+    is_of_typing = is_native or kind.__module__ == "typing"
+    return is_of_typing and type(getattr(value, "__args__", None)) is tuple
+
+
 def _list_types(annotation: Any) -> Any:
-    arguments = getattr(annotation, "__args__", None)
-    return [*map(_list_types, arguments)] if type(arguments) is tuple else annotation
+    """Leave out the class of a union, which differs between the versions of Python."""
+    if not _is_type_expression(annotation):
+        return annotation
+    origin = getattr(annotation, "__origin__", None)
+    outer = [origin] if isinstance(origin, type) and origin.__module__ != "typing" else []
+    return [
+        *outer,
+        *map(_list_types, annotation.__args__),
+        *getattr(annotation, "__metadata__", ()),
+    ]

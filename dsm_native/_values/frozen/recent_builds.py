@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any
 
-from dsm_native._values.frozen.fingerprint import ABSENT, Fingerprint, read_variable
+from dsm_native._values.frozen.fingerprint import ABSENT, Fingerprint, Program, read_variable
 
 _ENTRIES_MAX = 32
 _KEY_CHARACTERS_MAX = 4096
@@ -46,16 +46,23 @@ class _Outline(Fingerprint):
 class _Entry:
     def __init__(self, code: Fingerprint, outline: _Outline) -> None:
         self.digest, self._identified = code.digest, outline.identified
+        self._program = Program(code.packages)
         self._codes = [(weakref.ref(it), it.__code__) for it in code.functions]
         self._values: list[tuple[Any, str, Any]] = []
         self._types: list[tuple[Any, str, type]] = []  # of the objects whose state does not count
+        self._holders: list[tuple[Any, str, list[Any]]] = []  # with the code that they hold
         for owner, name, value in code.reads:
             if id(owner) in outline.cells:
                 continue
             if id(value) in code.mutables:
                 self._types.append((owner, name, type(value)))
+                if id(value) in code.holders:
+                    self._holders.append((owner, name, self._list_held(value)))
             else:
                 self._values.append((owner, name, value))
+
+    def _list_held(self, value: Any) -> list[Any]:
+        return [*map(weakref.ref, self._program.list_held(value))]
 
     def is_small(self) -> bool:
         sized = (it for _, _, it in self._values if type(it) in (str, bytes, tuple, frozenset))
@@ -68,6 +75,9 @@ class _Entry:
                 return False
         for owner, name, kind in self._types:
             if type(read_variable(owner, name)) is not kind:
+                return False
+        for owner, name, held in self._holders:
+            if self._list_held(read_variable(owner, name)) != held:
                 return False
         for reference, code in self._codes:
             if (function := reference()) is not None and function.__code__ is not code:

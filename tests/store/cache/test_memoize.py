@@ -315,6 +315,13 @@ def define(source, **names):
     return names
 
 
+def test_replaced_table_of_handlers_counts_at_once():
+    source = "@dsm.memoize('results')\ndef price(): return RULES['a']()\nRULES = {'a': lambda: 1}"
+    assert (shop := define(source))["price"]() == 1
+    exec("RULES = {'a': lambda: 2}", shop)
+    assert shop["price"]() == 2
+
+
 SHOP = """
 def shipping(): return 5
 class Cart:

@@ -24,7 +24,7 @@ from dsm_native._values.frozen import bytecode, recent_builds
 from dsm_native._values.frozen.fingerprint import Fingerprint
 
 HEADER = """
-import dataclasses, datetime, decimal, enum, functools, pathlib, re, typing
+import dataclasses, datetime, decimal, enum, functools, pathlib, re, string, types, typing
 def scaled(factor):
     return lambda function: functools.wraps(function)(lambda: factor * function())
 """
@@ -67,6 +67,17 @@ PARTS = [
     "@ = lambda: @_c() and # + $",
     "class @_c:\n    n = #\n    def new(cls):\n        it = cls()\n        it.n += $\n"
     "        return it\n@ = lambda: @_c.new(@_c).n",
+    "@_t = {'a': lambda: # + $}\ndef @(): return @_t['a']()",
+    "def @_f(n): return # + $\n@_t = [('a', functools.partial(functools.cache(@_f), 0))]\n"
+    "@ = lambda: @_t[0][1]()",
+    "class @_b:\n    def get(self): return # + $\nclass @_c: pass\n@_n = @_c()\n"
+    "@_n.part = @_b()\n@ = lambda: @_n.part.get()",
+    "class @_c: pass\n@_t = []\ndef @():\n    @_t.extend([@_c(), lambda: 0])\n    return # + $",
+    "@_n = types.MappingProxyType({'a': #})\ndef @(): return @_n['a'] + $",
+    "@_n = string.Template('#')\ndef @(): return int(@_n.substitute()) + $",
+    "@_n = typing.Literal[#]\ndef @(): return typing.get_args(@_n)[0] + $",
+    "class @_c: n: int = dataclasses.field(metadata={'n': #})\ndataclasses.dataclass(@_c)\n"
+    "def @(): return dataclasses.fields(@_c)[0].metadata['n'] + $",
     "class @_c: count = 0\ndef @():\n    @_c.count += 1\n    return # + $",
 ]
 COUNT = 5
@@ -172,6 +183,13 @@ def test_fingerprint_changes_only_with_the_meaning(old, new, is_same):
         ("numpy", "it = numpy.frompyfunc(lambda n: n + #, 1, 1)"),
         ("pandas", "it = pandas.Period('2020-0#')"),
         ("pydantic", "class C(pydantic.BaseModel, frozen=True): n: int\nit = C(n=#)"),
+        ("pandas", "it = pandas.DateOffset(months=#)"),
+        ("pydantic", "class it(pydantic.BaseModel): n: int = pydantic.Field(gt=#)"),
+        ("pydantic", "class it(pydantic.BaseModel): n: int = pydantic.Field(alias='n#')"),
+        ("pydantic", "class it(pydantic.BaseModel, str_max_length=#): n: str"),
+        ("pydantic", "class C(pydantic.BaseModel): n: int = #\nclass it(C.__base__): c: 'list[C]'"),
+        ("typing", "it = typing.Annotated[int, lambda n: n + #]"),
+        ("dsm_native", "@dsm_native.memoize('results', version='#')\ndef it(): pass"),
         ("attrs", "@attrs.frozen\nclass C: n: int\nit = C(#)"),
     ],
 )
@@ -251,6 +269,19 @@ def test_rebound_name_or_argument_causes_a_build_in_the_same_process():
     program = load("N = 1\ndef main(columns): return [N, *columns]")
     for program.N, columns in (1, ["a"]), (1, ["b"]), (2, ["b"]), (None, ["b"]):
         assert dsm.open_frozen("t", build=partial(program.main, columns)) == [program.N, *columns]
+
+
+def test_replaced_handler_causes_a_build_in_the_same_process():
+    program = load("handlers = {'a': lambda: 1}\ndef main(): return [handlers['a']()]")
+    for number, edit in enumerate(["", "handlers = {'a': lambda: 2}", "handlers['a'] = lambda: 3"]):
+        exec(edit, vars(program))
+        assert [dsm.open_frozen("t", build=program.main) for _ in range(2)] == [[number + 1]] * 2
+
+
+def test_code_that_an_object_of_a_library_holds_does_not_count():
+    source = "import logging\nlog = logging.Logger('')\nlog.addFilter(lambda _: #)\n"
+    source += "def main(): log.info('')"
+    assert hash_main(source.replace("#", "1")) == hash_main(source.replace("#", "2"))
 
 
 def test_opening_keeps_no_data_of_the_program_alive():
