@@ -42,12 +42,16 @@ def _is_masked(value: Any) -> bool:
 
 
 def _is_table(value: Any) -> bool:
-    return hasattr(type(value), "columns")
+    return hasattr(type(value), "columns") or hasattr(type(value), "colnames")  # of astropy
+
+
+def _is_of_pandas(value: Any) -> bool:
+    return hasattr(type(value), "axes") and hasattr(value, "iloc")
 
 
 def _has_default_labels(value: Any) -> bool:
     """Return whether the labels of a pandas object are the positions of its elements."""
-    return hasattr(value, "iloc") and all(
+    return _is_of_pandas(value) and all(
         axis.name is None and np.array_equal(axis, np.arange(len(axis))) for axis in value.axes
     )
 
@@ -74,12 +78,14 @@ def _find_loss(value: Any, array: Any) -> str | None:
     if isinstance(value, np.ndarray):
         has_state = object.__getstate__(value) and type(value) not in (np.memmap, np.matrix)
         return "without its attributes" if has_state else None
-    if hasattr(type(value), "axes") and hasattr(value, "iloc") and not _has_default_labels(value):
+    if _is_of_pandas(value) and not _has_default_labels(value):
         return "without its index"
     if isinstance(getattr(value, "dims", None), tuple):  # of xarray
         return "without its dimensions, coordinates and attributes"
     if hasattr(type(value), "units"):  # of pint
         return "without its unit"
+    if hasattr(type(value), "uncertainty"):  # an image or other NDData of astropy
+        return "without its unit, mask and metadata"
     if _has_items(type(value)):
         return _find_loss_in_items(value, array)
     # A column of pandas or polars has `dtype`, and one of Arrow has `type`.

@@ -97,6 +97,14 @@ def test_fits_rows_are_shared(freeze, pool, tmp_path):
 
 
 @pytest.mark.long
+def test_table_and_image_of_astropy_cannot_be_shared():
+    tables, data = map(pytest.importorskip, ["astropy.table", "astropy.nddata"])
+    for value in tables.Table({"a": [1]}, units=["m"]), data.CCDData(np.ones((2, 2)), unit="adu"):
+        with pytest.raises(dsm.UsageError, match="without"):
+            dsm.share(value)
+
+
+@pytest.mark.long
 def test_labeled_array_of_xarray_can_be_frozen_but_not_shared(freeze, pool):
     xarray = pytest.importorskip("xarray")
     array = xarray.DataArray(np.ones((3, 500)), {"day": [4, 5, 6]}, ["day", "x"], attrs={"a": 1})
