@@ -59,7 +59,8 @@ class Origin:
 
     def _get_path(self, source: Source) -> str:
         if (path := self._passed.get(source.path)) is None:  # the log of a database
-            path = self._passed[source.path.removesuffix("-wal")] + "-wal"
+            database = self._passed.get(source.path.removesuffix("-wal"))
+            path = f"{database}-wal" if database else source.name  # or that of a link's target
         return os.path.normpath(path)
 
     def list_paths(self, sources: list[Source]) -> list[str | None]:

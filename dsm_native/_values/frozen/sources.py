@@ -31,6 +31,7 @@ _TICK_S = 0.025  # Linux takes the times of files from a clock with a tick of up
 _COARSE_TICK_S = 2.025  # of file systems that store whole seconds
 _SKEW_S = 60.0  # between our clock and that of a file server
 UNPROVEN_BYTES_MAX = 1 << 19  # hashing these takes less than a millisecond
+_PAGE_BYTES_MIN = 512  # the length of an SQLite database is a multiple of it
 _OPEN_BYTES = 1 << 14  # the cost of opening a file, in hashed bytes
 
 
@@ -169,20 +170,28 @@ def inspect_sources(
     inputs, refreshed = {*paths}, set[str]()
     if unknown := inputs.difference(dict(places)):
         inputs -= _find_outputs(unknown, location)
-    for path in [*inputs]:  # SQLite commits to this log, and changes the database only later
-        if os.access(log := f"{path}-wal", os.F_OK):
-            inputs.add(log)
-    sources = []
-    for path in inputs:
+    sources: dict[str, Source] = {}
+
+    def add_source(path: str) -> Source | None:
         try:
             source = _inspect_source(path, location, refreshed, records)
         except FileNotFoundError:
             if _is_database_scratch(path, 0):  # its last connection has just been closed
-                continue
+                return None
             raise
         if not _is_database_scratch(path, source.length):
-            sources.append(source)
-    return sorted(sources, key=lambda it: (it.name, it.layout or 0, it.path))
+            sources[path] = source
+        return source
+
+    for path in inputs:
+        source = add_source(path)
+        if type(source) is Source and source.length and not source.length % _PAGE_BYTES_MIN:
+            # SQLite commits to a log beside the target of a link, and changes the database later.
+            target = os.path.realpath(path) if os.path.islink(path) else path
+            if os.access(log := f"{target}-wal", os.F_OK):
+                add_source(log)
+            add_source(path)  # the log may have been written back meanwhile
+    return sorted(sources.values(), key=lambda it: (it.name, it.layout or 0, it.path))
 
 
 def _find_outputs(paths: set[str], location: str) -> set[str]:
