@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 from types import BuiltinFunctionType, FunctionType
@@ -191,6 +191,8 @@ def _take_sample(items: Any) -> Any:
     if kind in (range, str, bytes):
         return ()
     if kind in _COLLECTIONS or str(kind.__module__).partition(".")[0] in ("numpy", "pandas"):
+        if isinstance(items, Iterator):  # such as `array.flat`, which a sample would consume
+            return None
         return () if _is_numeric_array(items) else list(islice(items, SAMPLE_ITEMS))
     return None
 

@@ -167,6 +167,10 @@ def test_chunks_are_small_unless_they_share_state_or_a_large_pickle(pool, shared
     assert pool.report().chunks == chunks
 
 
+def test_map_gets_all_items_of_an_iterator_that_has_a_length(pool):
+    assert pool.map(int, np.arange(200).reshape(20, 10).flat) == [*range(200)]
+
+
 def test_recycling_pool_keeps_the_standard_chunks():
     with FORK.Pool(2, maxtasksperchild=100) as pool:
         pool.map(abs, range(1000))
