@@ -22,7 +22,7 @@ from dsm_native.mp.script import WorkerScript
 
 if TYPE_CHECKING:
     from dsm_native.mp.by_value import Reducer
-    from dsm_native.mp.parcels import Parcel, ParcelFiles
+    from dsm_native.mp.parcels import ItemKind, Parcel, ParcelFiles
 
 COMMON_SHARE = 3  # each chunk unpickles a parcel, so its objects must be in this part of the items
 ARRAY_SHARE = 16  # likewise for a large array, which costs no time unless it is read
@@ -87,11 +87,13 @@ class Packer:
         if not missing or is_customized():
             return function
         passed = [one for one in missing if one is not function]
-        return self._seal(self._create_parcel(function, passed), bool(passed))
+        parcel = self._create_parcel(function, passed)
+        is_related = passed or parcel.overlaps((args, kwargs))  # many waiting memos would be large
+        return self._seal(parcel, "fixed" if is_related else "unrelated")
 
     def dump_refused(self, request: tuple[Any, ...]) -> Any:
         """Encode a request in which standard pickle has found an object without a name."""
-        parcel = self._seal(self._create_parcel(request[1], []), True)
+        parcel = self._seal(self._create_parcel(request[1], []), "fixed")
         return parcel.dump(request)
 
     def pack_map(
@@ -116,10 +118,9 @@ class Packer:
             if self._can_pack(function, repeated):  # the error came from a signal handler
                 raise
             return function
-        if reducer.has_sent:
-            return self._seal(parcel, bool(repeated))
-        if parcel.is_large or parcel.is_single_use or not (is_lazy or _is_cheap(parcel)):
-            return self._seal(parcel, bool(repeated) or not is_lazy)
+        is_needed = reducer.has_sent or parcel.is_large or parcel.is_single_use
+        if is_needed or not (is_lazy or _is_cheap(parcel)):
+            return self._seal(parcel, "lazy" if is_lazy and not repeated else "fixed")
         return function
 
     def plan_map(self, function: Any, items: Any, *, raises: bool) -> tuple[Any, Callable[[], int]]:
@@ -177,10 +178,15 @@ class Packer:
         except Exception:
             return False
 
-    def _seal(self, parcel: Parcel, is_referred_to: bool) -> Parcel:
+    def _seal(self, parcel: Parcel, items: ItemKind) -> Parcel:
         assert self._files is not None
         reduces_items = parcel.reducer.has_sent and self.script.has_new_class()
-        return parcel.seal(self._files, is_referred_to=is_referred_to, reduces_items=reduces_items)
+        return parcel.seal(self._files, items, reduces_items=reduces_items)
+
+
+def is_of_numpy_or_pandas(value: Any) -> bool:
+    """Return whether one of these packages defines the value's class."""
+    return str(type(value).__module__).partition(".")[0] in ("numpy", "pandas")
 
 
 def _take_sample(items: Any) -> Any:
@@ -190,7 +196,7 @@ def _take_sample(items: Any) -> Any:
         return items
     if kind in (range, str, bytes):
         return ()
-    if kind in _COLLECTIONS or str(kind.__module__).partition(".")[0] in ("numpy", "pandas"):
+    if kind in _COLLECTIONS or is_of_numpy_or_pandas(items):
         if isinstance(items, Iterator):  # such as `array.flat`, which a sample would consume
             return None
         return () if _is_numeric_array(items) else list(islice(items, SAMPLE_ITEMS))

@@ -4,6 +4,10 @@ Each call unpickles its own copy. The buffers of a large parcel are in a memory 
 opens through /proc and maps copy-on-write for each call. No process writes that file again, and the
 kernel frees it with the parcel and the last mapping, so a task may retain its copy.
 
+An object that is in both the callable and an item stays one, as in the standard pool. The items'
+pickle therefore continues that of the parcel. A lazy input may have changed such an object since,
+so its call gets a new parcel.
+
 A call's message is a short head and further buffers. Any thread may create calls from a parcel.
 """
 
@@ -16,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
-from typing import Any
+from typing import Any, Literal
 
 from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._native.forks import call_in_child
@@ -31,10 +35,12 @@ from dsm_native._native.tasks.call_queue import (
 from dsm_native._native.tasks.spool import open_memory_file
 from dsm_native._native.values.messages import dump_part, load_parts
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._tasks.shipping.sharing import is_mutable, list_within
 from dsm_native.exceptions import UsageError
 from dsm_native.mp.by_value import Receipt, Reducer
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.initializers import Initializer
+from dsm_native.mp.packing import is_of_numpy_or_pandas
 
 LARGE_BYTES = 128 << 10  # a smaller parcel is copied into each call
 HUGE_BYTES = 8 << 20  # a larger file gets huge pages, which each call maps with few page faults
@@ -43,6 +49,8 @@ HEAD_STREAM_BYTES = 4 << 10  # a shorter stream stays out of the file
 _ALIGNMENT, _BLOCK_BYTES = 64, 1 << 20
 _ATOMS = frozenset({int, float, str, bytes, bool, type(None)})
 _Encoded = tuple[Any, Any, int]  # the results of `dump_call`
+# Items may refer to the parcel's objects as they were pickled, or as they are later, or to none.
+ItemKind = Literal["fixed", "lazy", "unrelated"]
 
 
 def _list_offsets(sizes: list[int]) -> list[int]:
@@ -207,21 +215,34 @@ class Parcel(BaseParcel):
         self.is_large = sum(map(len, self._parts)) >= LARGE_BYTES
         self.is_single_use = is_single_use(self._parts[0])
         self._uses, self._reduces_items = iter([True]), False
+        self._objects: dict[int, tuple[int, Any]] | None = None  # a readable copy of the memo
 
     def list_types(self) -> set[type]:
         """Return the types of the objects in the pickle."""
         return {type(value) for _, value in self._memo.copy().values()}
 
-    def seal(self, files: ParcelFiles, *, is_referred_to: bool, reduces_items: bool) -> Parcel:
+    def overlaps(self, value: Any) -> bool:
+        """Return whether the pickle has a mutable object that is also within the value.
+
+        Objects of numpy and pandas do not count, because each row of a frame shares its index.
+        """
+        parts = {id(one): one for one in list_within(value, object) if type(one) is not tuple}
+        if not parts:
+            return False
+        self._objects = self._objects or self._memo.copy()
+        shared = [parts[key] for key in parts.keys() & self._objects.keys()]
+        return any(is_mutable(one, is_of_numpy_or_pandas) for one in shared)
+
+    def seal(self, files: ParcelFiles, items: ItemKind, *, reduces_items: bool) -> Parcel:
         """Copy the buffers, which still belong to the program's objects, and return the parcel.
 
         Args:
             files: Stores a large parcel.
-            is_referred_to: Whether an object that is in both the parcel and a call stays one.
+            items: How the items relate to the parcel.
             reduces_items: Whether the items may have classes that the workers lack by that name.
         """
-        self._files, self._reduces_items = files, reduces_items
-        self._memo = self._memo if is_referred_to else None
+        self._files, self._items, self._reduces_items = files, items, reduces_items
+        self._memo, self._objects = None if items == "unrelated" else self._memo, None
         stream, *buffers = self._parts
         in_head = self.is_single_use or len(stream) < HEAD_STREAM_BYTES
         if self.is_large:
@@ -232,14 +253,14 @@ class Parcel(BaseParcel):
 
     def dump(self, request: tuple[Any, ...]) -> _Encoded:
         """Return the results of `dump_call` for a request whose function is this parcel."""
-        if self.is_single_use and not next(self._uses, False):
-            parcel = Parcel(self.function, self._repeated, self.reducer)
-            parcel.is_declined, is_referred_to = self.is_declined, self._memo is not None
-            parcel.seal(
-                self._files, is_referred_to=is_referred_to, reduces_items=self._reduces_items
-            )
-            return parcel.dump(request)
         mode, _, args, kwargs = request
+        is_used = self.is_single_use and not next(self._uses, False)
+        if is_used or (self._items == "lazy" and self.overlaps(args)):
+            parcel = Parcel(self.function, self._repeated, self.reducer)
+            parcel.is_declined = self.is_declined
+            parcel.is_large &= is_used  # unlike files, messages count against the bytes sent ahead
+            parcel.seal(self._files, "fixed", reduces_items=self._reduces_items)
+            return parcel.dump(request)
         form, (message, held, held_bytes), is_by_value = self._dump_items((mode, args, kwargs))
         stream, *buffers = [message] if type(message) is bytes else message
         file, copied = self._file, self._parts
@@ -255,15 +276,16 @@ class Parcel(BaseParcel):
         _, args, kwargs = call
         has_keywords = kwargs and type(kwargs) is not int  # which is the chunk size of a bundle
         is_plain = not has_keywords and type(args) is tuple and _ATOMS.issuperset(map(type, args))
-        if is_plain or (self._memo is None and not self._reduces_items):
+        memo = self._memo if self._items == "fixed" else None
+        if is_plain or (memo is None and not self._reduces_items):
             with suppress(pickle.PicklingError, AttributeError):  # an item has no name
                 return False, dump_call(call), self.reducer.has_sent
         elif not self._reduces_items:
             with suppress(pickle.PicklingError, AttributeError):
-                part = Part(call, None, self._memo)
+                part = Part(call, None, memo)
                 return True, (part.message, part.held, part.held_bytes), self.reducer.has_sent
-        part = Part(call, self.reducer.copy(), self._memo)
-        return self._memo is not None, (part.message, part.held, part.held_bytes), True
+        part = Part(call, self.reducer.copy(), memo)
+        return memo is not None, (part.message, part.held, part.held_bytes), True
 
 
 # ---- in a worker ---------------------------------------------------------------------------------

@@ -80,6 +80,40 @@ def test_object_of_both_the_callable_and_the_items_stays_one(pool):
     assert pool.map(partial(operator.is_, table), [table, {}]) == [True, False]
 
 
+SUBMISSIONS = {
+    "map": lambda pool, function, items: pool.map(function, items),
+    "imap": lambda pool, function, items: pool.imap(function, items),
+    "iterator": lambda pool, function, items: pool.imap(function, iter(items)),
+    "apply": lambda pool, function, items: [pool.apply(function, [one]) for one in items],
+}
+
+
+@pytest.mark.parametrize("is_closure", [False, True])
+@pytest.mark.parametrize("style", SUBMISSIONS)
+def test_item_is_found_among_the_objects_of_the_callable(pool, style, is_closure):
+    models = [Model(SIZE) for _ in range(3)]
+    find = (lambda model: models.index(model)) if is_closure else partial(list.index, models)
+    assert list(SUBMISSIONS[style](pool, find, models)) == [0, 1, 2]
+
+
+def test_generator_may_change_an_object_of_the_callable(pool):
+    model = Model(SIZE)
+
+    def refill():
+        for model.number in range(3):
+            yield model
+
+    results = pool.imap(lambda item: (item is model, item.number), refill())
+    assert list(results) == [(True, 0), (True, 1), (True, 2)]
+
+
+def test_rows_of_a_frame_do_not_resend_that_frame(pool):
+    frame = pytest.importorskip("pandas").DataFrame(np.ones((SIZE // 16, 2)), columns=["a", "b"])
+    rows = itertools.islice(frame.iterrows(), 9)
+    assert list(pool.imap(lambda row: len(frame), rows)) == [len(frame)] * 9
+    assert pool.report().bytes_sent < 2 * SIZE
+
+
 def test_generator_may_refill_an_array_of_the_callable(pool):
     array = np.zeros(SIZE, "u1")
 
