@@ -84,12 +84,16 @@ class Packer:
         if (unchecked := list_unchecked(self.script.named, function, args, kwargs)) is None:
             return function
         missing = [one for one in unchecked if self.script.lacks(one)]
-        if not missing or is_customized():
+        if not (missing or self._may_pass_new_definition(args, kwargs)) or is_customized():
             return function
         passed = [one for one in missing if one is not function]
         parcel = self._create_parcel(function, passed)
         is_related = passed or parcel.overlaps((args, kwargs))  # many waiting memos would be large
         return self._seal(parcel, "fixed" if is_related else "unrelated")
+
+    def _may_pass_new_definition(self, args: Any, kwargs: Any) -> bool:
+        is_plain = not kwargs and type(args) is tuple and _SCALARS.issuperset(map(type, args))
+        return not is_plain and self.script.is_changed_notebook()
 
     def dump_refused(self, request: tuple[Any, ...]) -> Any:
         """Encode a request in which standard pickle has found an object without a name."""
@@ -107,7 +111,8 @@ class Packer:
             is_lazy: Whether the input may change an object after it has yielded it.
             raises: Whether to raise any error of pickling, instead of leaving it to the calls.
         """
-        if not repeated and self._is_named(function) or is_customized():
+        is_changed = self.script.is_changed_notebook()
+        if not (repeated or is_changed) and self._is_named(function) or is_customized():
             return function
         reducer = self._create_reducer()
         try:
@@ -118,7 +123,7 @@ class Packer:
             if self._can_pack(function, repeated):  # the error came from a signal handler
                 raise
             return function
-        is_needed = reducer.has_sent or parcel.is_large or parcel.is_single_use
+        is_needed = is_changed or reducer.has_sent or parcel.is_large or parcel.is_single_use
         if is_needed or not (is_lazy or _is_cheap(parcel)):
             return self._seal(parcel, "lazy" if is_lazy and not repeated else "fixed")
         return function
@@ -131,7 +136,8 @@ class Packer:
         """
         sample = _take_sample(items)
         count, sightings = find_repeated(sample or ())
-        if not sightings and sample is not None and self._is_named(function):
+        is_plain = not sightings and sample is not None and self._is_named(function)
+        if is_plain and not (sample and self.script.is_changed_notebook()):
             return function, lambda: INDEPENDENT
         common = [one.value for one in sightings if _is_common(one, count)]
         packed = self.pack_map(function, common, is_lazy=sample is None, raises=raises)
@@ -180,7 +186,8 @@ class Packer:
 
     def _seal(self, parcel: Parcel, items: ItemKind) -> Parcel:
         assert self._files is not None
-        reduces_items = parcel.reducer.has_sent and self.script.has_new_class()
+        script, has_sent = self.script, parcel.reducer.has_sent
+        reduces_items = script.has_new_definition() if has_sent else script.is_changed_notebook()
         return parcel.seal(self._files, items, reduces_items=reduces_items)
 
 

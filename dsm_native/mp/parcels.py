@@ -239,7 +239,7 @@ class Parcel(BaseParcel):
         Args:
             files: Stores a large parcel.
             items: How the items relate to the parcel.
-            reduces_items: Whether the items may have classes that the workers lack by that name.
+            reduces_items: Whether the items may have definitions that the workers lack by name.
         """
         self._files, self._items, self._reduces_items = files, items, reduces_items
         self._memo, self._objects = None if items == "unrelated" else self._memo, None

@@ -66,7 +66,7 @@ class WorkerScript:
     """The script, as the workers of one pool have it.
 
     Attributes:
-        named: Functions that the workers are known to have, now and later.
+        named: Functions whose calls need no check, now or later. A notebook has none.
     """
 
     def __init__(self, method: str) -> None:
@@ -101,14 +101,21 @@ class WorkerScript:
             return True
         if module in MAIN and self._path is None:  # a notebook may redefine what it uses
             return self._uses_new_definition(value)
-        if type(value) is FunctionType:
+        if type(value) is FunctionType and self._path is not None:
             self.named.add(value)
         return False
 
-    def has_new_class(self) -> bool:
-        """Return whether the workers lack the current version of any class of the script."""
-        members = self._namespace.copy().items()
-        return any(issubclass(type(one), type) and self._is_new(name) for name, one in members)
+    def has_new_definition(self) -> bool:
+        """Return whether the workers lack the current version of any function or class."""
+        inherited, members = self._inherited, self._namespace.copy().items()
+        changed = (
+            name for name, one in members if callable(one) and one is not inherited.get(name)
+        )
+        return any(map(self._is_new, changed))
+
+    def is_changed_notebook(self) -> bool:
+        """Return whether even the items of a named function may need definitions by value."""
+        return self._path is None and self.has_new_definition()
 
     def _is_new(self, name: str) -> bool:
         value = self._namespace.get(name)

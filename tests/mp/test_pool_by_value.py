@@ -148,3 +148,28 @@ with mp.get_context({method!r}).Pool(2, prepare) as pool:
 """)
     expected = ["[101]", "[99] -2", "True [Row(x=102, color=<Color.RED: 1>)]"]
     assert ended.stdout.splitlines() == expected, ended.stderr
+
+
+@pytest.mark.sampled(1)
+@METHODS
+def test_notebook_sends_redefined_items_of_an_unchanged_function_by_value(method):
+    ended = run(f"""
+import operator, dsm_native.mp as mp
+def call(one): return one()
+def version(): return 1
+class Model:
+    def __call__(self): return 1
+context = mp.get_context({method!r})
+with context.Pool(1) as pool, context.ProcessPoolExecutor(1) as executor:
+    pool.apply(call, [Model()]), executor.submit(call, Model()).result()
+    def version(): return 2
+    class Model:
+        def __call__(self): return 2
+    for item in version, Model():
+        print(
+            *pool.map(call, [item]), *pool.map(operator.call, [item]),
+            *pool.imap(call, iter([item])), *executor.map(call, [item]),
+            pool.apply(call, (item,)), executor.submit(call, one=item).result(),
+        )
+""")
+    assert ended.stdout.split() == ["2"] * 12, ended.stderr
