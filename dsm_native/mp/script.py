@@ -10,7 +10,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
@@ -74,7 +74,7 @@ class WorkerScript:
         self._namespace = vars(sys.modules[MAIN[0]])
         self._is_forked, self._path = method == "fork", self._namespace.get("__file__")
         self._inherited: dict[str, Any] = {}
-        self._guarded: set[str] | None = None
+        self._guarded: dict[str, bool] = {}
         self._used_names: dict[int, set[str]] = {}  # by the id of an inherited definition
 
     def record_start(self) -> None:
@@ -123,10 +123,12 @@ class WorkerScript:
             return False
         if self._is_forked:
             return self._inherited.get(name) is not value
-        if self._guarded is None and self._path is not None:
-            self._guarded = _list_guarded_definitions(self._path)
         spec_name = getattr(self._namespace.get("__spec__"), "name", "")
-        return self._guarded is None or name in self._guarded or spec_name.endswith(MAIN[0])
+        if self._path is None or spec_name.endswith(MAIN[0]):
+            return True
+        if name not in self._guarded:
+            self._guarded[name] = _is_guarded(self._path, name)
+        return self._guarded[name]
 
     def _uses_new_definition(self, definition: Any) -> bool:
         if id(definition) not in self._used_names:
@@ -143,15 +145,16 @@ def _collect_names(definition: Any, list_used: Callable[[CodeType], Iterable[str
     return {name for function in functions for name in list_used(function.__code__)}
 
 
-def _list_guarded_definitions(path: str) -> set[str]:
-    """Return the functions and classes that a script defines only under its main guard."""
+def _is_guarded(path: str, name: str) -> bool:
+    """Return whether a script defines or assigns the name only under its main guard."""
     with suppress(OSError, SyntaxError, ValueError), open(path, "rb") as file:  # noqa: PTH123
         source = file.read()
-        if re.search(rb"(?ms)^if\b[^\n]*__main__.*^[ \t]+(?:async +)?(?:def|class)\b", source):
-            return _parse_guarded_definitions(source)
-    return set()
+        if name.encode() not in re.findall(rb"(?m)^(?:def|class) (\w+)", source):
+            return name in _parse_guarded_definitions(source)
+    return False
 
 
+@lru_cache(maxsize=1)
 def _parse_guarded_definitions(source: bytes) -> set[str]:
     import ast
 
@@ -162,6 +165,8 @@ def _parse_guarded_definitions(source: bytes) -> set[str]:
         node, names = waiting.pop()
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             names.add(node.name)
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):  # as of a namedtuple
+            names.add(node.id)
         elif isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'":
             waiting += [(one, guarded) for one in node.body] + [(one, names) for one in node.orelse]
         else:

@@ -173,3 +173,15 @@ with context.Pool(1) as pool, context.ProcessPoolExecutor(1) as executor:
         )
 """)
     assert ended.stdout.split() == ["2"] * 12, ended.stderr
+
+
+def test_spawned_worker_gets_a_class_that_the_main_guard_assigns(tmp_path):
+    (script := tmp_path / "program.py").write_text("""
+import collections, dsm_native.mp as mp
+if __name__ == "__main__":
+    Row = collections.namedtuple("Row", "x")
+    with mp.get_context("spawn").Pool(1) as pool:
+        print(pool.map(lambda x: Row(x), [1]))
+""")
+    ended = run(f"import runpy; runpy.run_path({str(script)!r}, None, '__main__')")
+    assert ended.stdout == "[Row(x=1)]\n", ended.stderr
