@@ -31,9 +31,13 @@ class PoolErrors:
         """Return an object that is unpickled as the error, with its traceback as the cause."""
         return pool.ExceptionWithTraceback(error, error.__traceback__)  # type: ignore[attr-defined]
 
-    def note_item(self, error: BaseException, position: int) -> None:
-        """Name the item of a map in its error."""
-        note_item(error, position)
+    def note_items(self, error: BaseException, first: int, count: int) -> None:
+        """Name the item of a map in its error, or all items of a message that has failed."""
+        if count == 1:
+            note_item(error, first)
+        else:
+            items = f"one of items {first} to {first + count - 1}"
+            add_note(error, f"raised for {items} of the map, counted from 0")
 
     def for_unsent_call(self, error: BaseException) -> BaseException:
         """Return the outcome of a call that cannot be pickled."""

@@ -102,6 +102,13 @@ def test_exception_names_its_item_although_its_pickle_omits_notes(create, chunks
     assert "item" not in str(caught.value)
 
 
+@pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
+def test_chunk_that_cannot_be_pickled_names_its_items(create):
+    with create(2) as pool, pytest.raises(TypeError) as caught:
+        list(pool.map(id, [1] * 37 + [threading.Lock()] + [2] * 9, chunksize=7))
+    assert caught.value.__notes__ == ["raised for one of items 35 to 41 of the map, counted from 0"]
+
+
 def die_or_block(folder, number):
     if number == 1:
         eventually((folder / "0").exists, "the other worker is busy")

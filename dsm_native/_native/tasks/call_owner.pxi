@@ -724,14 +724,15 @@ cdef class OwnerEnd(QueueEnd):
             value = self.errors.for_unreadable_message(error)
         elif call.success:
             return True, value, interruption
-        elif call.message is not None and call.kind == DSM_CALL_LOST:
-            offset = -1  # the error's text names the item
+        elif call.message is not None and call.kind == DSM_CALL_LOST:  # its text names the item
+            return call.blames_item and call.is_isolated, value, interruption
         elif call.message is not None:
             if (<tuple>value)[0] >= 0 and not call.is_isolated:
                 offset = (<tuple>value)[0]
             value = (<tuple>value)[1]
-        if call.blames_item and call.function is not None and min(offset, call.first_item) >= 0:
-            self.errors.note_item(value, call.first_item + call.settled + offset)
+        if call.blames_item and call.function is not None and call.first_item >= 0:
+            first = call.first_item + call.settled + max(offset, 0)
+            self.errors.note_items(value, first, 1 if offset >= 0 else call.item_count)
         return call.blames_item and call.is_isolated, value, interruption
 
     cdef int hand_over(self, PendingCall call, bint success, object value) except -1:
