@@ -191,11 +191,6 @@ class Packer:
         return parcel.seal(self._files, items, reduces_items=reduces_items)
 
 
-def is_of_numpy_or_pandas(value: Any) -> bool:
-    """Return whether one of these packages defines the value's class."""
-    return str(type(value).__module__).partition(".")[0] in ("numpy", "pandas")
-
-
 def _take_sample(items: Any) -> Any:
     """Return a list or tuple with items of an input, or None if only the map may iterate it."""
     kind = type(items)
@@ -203,7 +198,7 @@ def _take_sample(items: Any) -> Any:
         return items
     if kind in (range, str, bytes):
         return ()
-    if kind in _COLLECTIONS or is_of_numpy_or_pandas(items):
+    if kind in _COLLECTIONS or str(kind.__module__).partition(".")[0] in ("numpy", "pandas"):
         if isinstance(items, Iterator):  # such as `array.flat`, which a sample would consume
             return None
         return () if _is_numeric_array(items) else list(islice(items, SAMPLE_ITEMS))

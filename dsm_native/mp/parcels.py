@@ -40,7 +40,6 @@ from dsm_native.exceptions import UsageError
 from dsm_native.mp.by_value import Receipt, Reducer
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.initializers import Initializer
-from dsm_native.mp.packing import is_of_numpy_or_pandas
 
 LARGE_BYTES = 128 << 10  # a smaller parcel is copied into each call
 HUGE_BYTES = 8 << 20  # a larger file gets huge pages, which each call maps with few page faults
@@ -191,6 +190,10 @@ def dump_definitions(value: Any, reducer: Reducer) -> Part:
                 raise
 
 
+def _is_of_numpy_or_pandas(value: Any) -> bool:
+    return str(type(value).__module__).partition(".")[0] in ("numpy", "pandas")
+
+
 class Parcel(BaseParcel):
     """Stands for a callable in the requests of a job.
 
@@ -231,7 +234,7 @@ class Parcel(BaseParcel):
             return False
         self._objects = self._objects or self._memo.copy()
         shared = [parts[key] for key in parts.keys() & self._objects.keys()]
-        return any(is_mutable(one, is_of_numpy_or_pandas) for one in shared)
+        return any(is_mutable(one, _is_of_numpy_or_pandas) for one in shared)
 
     def seal(self, files: ParcelFiles, items: ItemKind, *, reduces_items: bool) -> Parcel:
         """Copy the buffers, which still belong to the program's objects, and return the parcel.
