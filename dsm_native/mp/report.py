@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dsm_native._base.printable import format_size
 from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
 from dsm_native.mp.stacks import describe_call
 
@@ -94,8 +95,8 @@ class PoolReport:
         return "\n".join(
             [
                 f"calls: {self.calls:,}   chunks: {self.chunks:,}   deaths: {self.deaths:,}   "
-                f"retries: {self.retries:,}   sent: {_format_size(self.bytes_sent)}   "
-                f"received: {_format_size(self.bytes_received)}",
+                f"retries: {self.retries:,}   sent: {format_size(self.bytes_sent)}   "
+                f"received: {format_size(self.bytes_received)}",
                 f"slowest chunk: {self.slowest or 'none has finished'}",
                 f"{'worker':<7}{'calls':>11}{titles}{'CPU':>12}",
                 *map(_format_row, self.workers),
@@ -115,13 +116,6 @@ def _format_row(worker: WorkerReport) -> str:
 
 def _format_time(seconds: float) -> str:
     return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:,.2f} s"
-
-
-def _format_size(size: int) -> str:
-    for unit, factor in ("GB", 1e9), ("MB", 1e6), ("kB", 1e3):
-        if size >= factor:
-            return f"{size / factor:,.1f} {unit}"
-    return f"{size} B"
 
 
 def measure_pool(
