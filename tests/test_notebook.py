@@ -88,6 +88,14 @@ def test_a_class_that_is_defined_again_is_the_new_one_everywhere(name, kernel):
     await_removal(name)
 
 
+def test_progress_bar_without_ipywidgets_gives_no_warning(kernel):
+    _, client = kernel
+    start = "import sys, dsm_native as dsm\nsys.modules['ipywidgets'] = None\n"
+    printed = cell(client, f"{start}with dsm.Cluster(1) as c: c.map(abs, [1], progress=True)")
+    assert "1/1" in printed
+    assert "Warning" not in printed
+
+
 def test_the_cells_of_the_documents(name, kernel):
     _, client = kernel
     page = (ROOT / "docs" / "tasks.md").read_text().replace('"shop"', repr(name))

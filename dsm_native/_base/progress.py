@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -14,7 +15,8 @@ from dsm_native.exceptions import ArgumentTypeError
 
 
 def _create_bar_class() -> Any:
-    with importing:
+    with importing, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "IProgress not found")  # a notebook then gets a text bar
         from tqdm.auto import tqdm  # slow to import
 
     # The default lock would fix the start method of `multiprocessing`, and the monitor's thread
