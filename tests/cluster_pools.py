@@ -45,3 +45,22 @@ def check_keywords_of_maps(pool, size):
         pool.map(parse, "0123x5", size, progress=True)
     with pytest.raises(dsm.ArgumentTypeError, match="progress"):
         pool.imap(parse, "0", progress="yes")
+
+
+def check_stop_iteration_drops_no_result(pool, size):
+    """Check that a task's StopIteration fails all four maps, or takes only its item's place."""
+
+    def first(row):
+        return next(iter(row))
+
+    rows, note = ["a", "b", "", "d", "e"], "item 2 of the map"
+    with pytest.raises(StopIteration, match=note):
+        pool.map(first, rows, size)
+    with pytest.raises(StopIteration, match=note):
+        pool.starmap(first, zip(rows), size)
+    for stream in pool.imap, pool.imap_unordered:
+        with pytest.raises(RuntimeError, match=note) as raised:
+            list(stream(first, rows, size or 1))
+        assert type(raised.value.__cause__) is StopIteration
+    outcomes = pool.imap(first, rows, size or 1, return_exceptions=True)
+    assert [*map(type, outcomes)] == [str, str, StopIteration, str, str]

@@ -22,3 +22,17 @@ def note_item(error: BaseException, position: int) -> BaseException:
     The note has the item's index in the input, and not its value, which may be a secret.
     """
     return add_note(error, f"raised for item {position} of the map, counted from 0")
+
+
+def wrap_stop_iteration(error: BaseException) -> BaseException:
+    """Return what an iterator raises for a task's error, so that the loop never ends in silence.
+
+    As in a generator, a StopIteration becomes the cause of a RuntimeError, which gets its notes.
+    """
+    if not isinstance(error, StopIteration):
+        return error
+    wrapper = RuntimeError("a task of the map raised StopIteration")
+    wrapper.__cause__ = error
+    for note in getattr(error, "__notes__", ()):
+        add_note(wrapper, note)
+    return wrapper

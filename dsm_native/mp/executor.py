@@ -26,7 +26,7 @@ from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.tasks.call_queue import CALL, EACH, Cursor, FutureJob
+from dsm_native._native.tasks.call_queue import CALL, STARMAP, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp.deaths import RETRY_ADVICE, Death
@@ -409,7 +409,7 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             future = futures.Future()
             if type(fn) is _ChunkFunction:
                 chunk, place = args[0], (fn.next_item, fn.is_bounded, fn.cursor)
-                job = FutureJob(future, EACH, fn.packed, chunk, None, *place)
+                job = FutureJob(future, STARMAP, fn.packed, chunk, None, *place)
                 fn.next_item += len(chunk)
             else:
                 function = self._packer.pack_call(fn, args, kwargs)

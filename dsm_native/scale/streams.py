@@ -27,7 +27,7 @@ from multiprocessing.pool import IMapIterator
 from typing import Any
 
 from dsm_native._base.deadline import time_left
-from dsm_native._base.notes import note_item
+from dsm_native._base.notes import note_item, wrap_stop_iteration
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native.exceptions import WorkerLostError
@@ -456,7 +456,7 @@ class StreamIterator(IMapIterator):  # type: ignore[type-arg]
                 raise StopIteration
             if isinstance(run, Failure):
                 self._stream.note_read()
-                raise run.error
+                raise wrap_stop_iteration(run.error)
             self._results.extend(run)
         finally:
             run = None  # a cycle through the traceback would delay `__del__`

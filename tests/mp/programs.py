@@ -149,7 +149,7 @@ FUNCTIONS = [
 ERRORS = ["KeyError", "OSError", "Refusal", "Unpicklable"]
 SOURCES = ["items", "tuple(items)", "iter(items)", "(x for x in items)", "collections.deque(items)"]
 # The standard chunk size depends on how many workers are alive, so these exclude recycling. Ours is
-# smaller, which shows only in a shared array and after StopIteration, so they exclude those too.
+# smaller, which shows only in a shared array, so they exclude that too.
 DEFAULT_CHUNK_CALLS = [
     "pool.map({f}, {source})",
     "with_callbacks(pool.starmap_async, {f}, list(zip({source})))",
@@ -189,7 +189,7 @@ EXECUTOR_ENDINGS = [
 ENDINGS = ["sys.exit(3)", "raise Refusal", "pass"]
 
 
-def generate_step(choose, calls, is_serial, has_state):
+def generate_step(choose, calls, has_state):
     """Return the lines that create some items, pass them to the pool and show them again."""
     count = choose([0, 1, 2, 5, 9, 17, 40])
     item = choose(["{}", "{}", "{} if n % 2 else {}", "[{}, {}]"])
@@ -199,10 +199,8 @@ def generate_step(choose, calls, is_serial, has_state):
     lines += [f"items = [{item.format(choose(ITEMS), choose(ITEMS))} for n in range({count})]"]
     function = choose(FUNCTIONS + ["count"] * 5 * has_state)
     if count and choose(range(4)) == 0:  # one failure, because the first of several is a race
-        # The effect of StopIteration depends on the order of chunks.
-        errors = ERRORS + ["StopIteration"] * (is_serial and has_chunksize)
         function, item = choose(
-            [(f"functools.partial(fail, {kind})", "...") for kind in errors]
+            [(f"functools.partial(fail, {kind})", "...") for kind in ERRORS]
             + [("spoil", "..."), ("callable", "Unpicklable()")]
         )
         lines += [f"items[{choose(range(count))}] = {item}"]
@@ -233,7 +231,7 @@ def generate_pool_lines(choose, method):
     lines += ["TABLE['set'] = 'after the pool'"]
     for _ in range(choose([1, 2, 4, 6])):
         calls = POOL_CALLS + DEFAULT_CHUNK_CALLS * (not recycling) if is_pool else EXECUTOR_CALLS
-        lines += generate_step(choose, calls, workers == 1, has_state=is_pool and workers == 1)
+        lines += generate_step(choose, calls, has_state=is_pool and workers == 1)
     if recycling and workers > 1:  # which process gets a call is a race
         lines.remove("TABLE['set'] = 'after the pool'")
     # The standard classes can hang if they end while an abandoned call is being transferred.

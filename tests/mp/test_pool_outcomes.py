@@ -11,6 +11,7 @@ from functools import partial
 import pool_calls as calls
 import pytest
 import troubled_calls as troubled
+from cluster_pools import check_stop_iteration_drops_no_result
 from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
@@ -170,3 +171,9 @@ def test_timeout_takes_only_its_items_place():
     with FORK.Pool(1, task_timeout=2.5) as pool:
         results = pool.map(troubled.hang_at_seven, [6, 7, 8], 3, return_exceptions=True)
     assert list(map(type, results)) == [type(None), dsm.TaskTimeoutError, type(None)]
+
+
+@pytest.mark.parametrize("size", [None, 1, 2, 50])
+def test_stop_iteration_of_a_task_drops_no_result(size):
+    with FORK.Pool(2) as pool:
+        check_stop_iteration_drops_no_result(pool, size)

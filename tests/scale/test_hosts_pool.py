@@ -19,7 +19,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from cluster_pools import check_keywords_of_maps
+from cluster_pools import check_keywords_of_maps, check_stop_iteration_drops_no_result
 from dask_hosts import separate_hosts
 from processes import TIMEOUT_S, eventually
 
@@ -105,6 +105,7 @@ def test_both_pools_confine_an_error_to_its_chunk(any_pool):
 @pytest.mark.parametrize("size", [None, 1, 3])
 def test_each_failure_takes_only_the_place_of_its_item(pool, size):
     check_keywords_of_maps(pool, size)
+    check_stop_iteration_drops_no_result(pool, size)
 
 
 def test_wrong_arguments_name_the_right_call(hosts):

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
+from dsm_native._base.notes import wrap_stop_iteration
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.tasks.worker_channel import ALL, MISSING, Outcome, Supply
@@ -219,7 +220,10 @@ class ResultIterator:
             with self._changed:
                 self._resume_at = ALL
                 self._changed.notify_all()
-        return self._read(entry) if type(entry) is Outcome else entry
+        try:
+            return self._read(entry) if type(entry) is Outcome else entry
+        except StopIteration as error:
+            raise wrap_stop_iteration(error) from error
 
     def _count_unreported(self) -> int:
         return self._map.created - self._map.missing - self._reported

@@ -285,7 +285,7 @@ cdef class StreamJob(Job):
         success, value, _ = <tuple>outcome
         if success:
             return value
-        raise value
+        raise self.owner.errors.for_iterator(value)
 
     def __iter__(self):
         return self

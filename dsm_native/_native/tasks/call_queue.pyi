@@ -10,7 +10,6 @@ from dsm_native._native.tasks.stack_report import StackReport
 CALL: int
 MAP: int
 STARMAP: int
-EACH: int
 PARCEL: int
 SPOOL_BYTES: int
 

@@ -127,9 +127,8 @@ cdef extern from "mem/call_queue.h" nogil:
 
 cdef enum:
     MODE_CALL     # function(*args, **kwargs)
-    MODE_MAP      # list(map(function, args))
-    MODE_STARMAP  # list(starmap(function, args))
-    MODE_EACH     # as MODE_STARMAP, but StopIteration is an error
+    MODE_MAP      # [function(item) for item in args]
+    MODE_STARMAP  # [function(*item) for item in args]
     MODE_FAIL     # the outcome is the exception `args`
     MODE_PARCEL   # function(args, buffers of the message) loads the call (mp/parcels.py)
 
@@ -142,7 +141,7 @@ cdef dict modules = sys.modules
 cdef list arrived = hold.arrived, borrowed = hold.borrowed
 cdef object job_counter = multiprocessing.pool.job_counter  # standard result objects use it too
 
-CALL, MAP, STARMAP, EACH, PARCEL = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_EACH, MODE_PARCEL
+CALL, MAP, STARMAP, PARCEL = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_PARCEL
 SPOOL_BYTES = 1 << 44  # the part of a sparse file that belongs to one worker
 
 include "call_gauges.pxi"

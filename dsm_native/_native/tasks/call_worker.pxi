@@ -244,13 +244,9 @@ cdef class WorkerEnd(QueueEnd):
 
     cdef list run_chunk(self, int mode, function, items):
         cdef list results = []
-        try:
-            for item in items:
-                self.gauge.calls += self.is_original[0]
-                results.append(function(item) if mode == MODE_MAP else function(*item))
-        except StopIteration:
-            if mode == MODE_EACH:
-                raise
+        for item in items:
+            self.gauge.calls += self.is_original[0]
+            results.append(function(item) if mode == MODE_MAP else function(*item))
         return results
 
     cdef int reply(self, uint8_t kind, object value, Py_ssize_t offset=-1) except -1:

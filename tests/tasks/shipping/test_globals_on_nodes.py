@@ -11,7 +11,7 @@ from multiprocessing import shared_memory
 
 import numpy as np
 import pytest
-from cluster_pools import check_keywords_of_maps, cluster_pool
+from cluster_pools import check_keywords_of_maps, check_stop_iteration_drops_no_result, cluster_pool
 from processes import eventually
 
 import dsm_native as dsm
@@ -147,3 +147,4 @@ def test_large_function_is_released_with_its_global(node, script):
 def test_each_failure_in_a_pool_takes_only_the_place_of_its_item(size):
     with cluster_pool(1) as pool:
         check_keywords_of_maps(pool, size)
+        check_stop_iteration_drops_no_result(pool, size)
