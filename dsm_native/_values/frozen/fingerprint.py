@@ -4,9 +4,10 @@ A fingerprint covers some functions, and by name the program's own functions, cl
 that they reach. A library's definitions count by their names. A variable that the reached code
 assigns does not count, since each call would change it.
 
-A mutable object counts by its class and by the program's code that it *holds*, as a table of
-handlers does. Held code is described last, and only if no name has reached it. The reached code can
-therefore fill a list with its own instances and closures without changing the fingerprint.
+A mutable object counts by its class. A container also counts by the top-level functions and classes
+that it *holds*, as a table of handlers does. Those are described last, and only if no name has
+reached them. Held instances and closures do not count: a program adds them as it runs, so they
+differ between its runs and processes.
 
 The walk calls no code of the program, and imports only the modules behind a reached `lazy import`.
 """
@@ -34,7 +35,6 @@ from types import (
     MemberDescriptorType,
     MethodType,
     ModuleType,
-    SimpleNamespace,
 )
 from typing import Any
 
@@ -45,7 +45,7 @@ ABSENT: Any = object()
 MEMOIZED_VERSION = "_memoized_version"  # an attribute, which counts for the function's callers
 _MUTABLE = "mutable"
 _LITERALS = {str, int, float, bool, type(None), complex, range, type(...)}
-_HELD_PARTS_MAX = 1000  # that are searched in one object, which may be large data
+_HELD_PARTS_MAX = 1000  # that are searched in one container, which may be large data
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # of Python 3.15, as is the next
 _FROZEN_DICT = getattr(builtins, "frozendict", None)
 _STANDARD_FOLDER = os.path.dirname(enum.__file__ or os.devnull) + "/"
@@ -150,28 +150,19 @@ class Program:
         )
 
     def list_held(self, value: Any) -> list[Any]:
-        """Return the program's functions and classes in an object's items and attributes.
-
-        The objects of libraries are not searched, since a logger or an application holds much
-        unrelated code.
-        """
-        parts, held = [value], {}
-        is_own: Callable[[type], bool] = functools.cache(self._is_own_class)
+        """Return the program's top-level functions and classes in nested containers."""
+        parts, held = [value], []
         for part in parts:  # which grows meanwhile
             if (kind := type(part)) in _LITERALS:
                 continue
-            if kind is FunctionType:
-                if self._is_own_namespace(part.__globals__):
-                    held[id(part)] = part
-            elif is_own(definition := part if issubclass(kind, type) else kind):
-                held[id(definition)] = definition
-            if len(parts) < _HELD_PARTS_MAX and not issubclass(kind, type):
-                has_own_state = kind is SimpleNamespace or is_own(kind)
-                attributes = _read_attributes(part).values() if has_own_state else ()
+            if kind is FunctionType and self._is_own_namespace(part.__globals__):
+                held.append(part)
+            elif issubclass(kind, type):
+                held += [part] * self._is_own_class(part)
+            elif len(parts) < _HELD_PARTS_MAX:
                 with suppress(RuntimeError):  # another thread has resized it
                     parts += islice(_iterate_parts(part), _HELD_PARTS_MAX - len(parts))
-                    parts += islice(attributes, _HELD_PARTS_MAX - len(parts))
-        return [*held.values()]
+        return [it for it in held if "<locals>" not in it.__qualname__]
 
 
 class Fingerprint(Program):
@@ -189,7 +180,7 @@ class Fingerprint(Program):
         reads: The owner, the name and the value of each variable that was read.
         functions: The program's functions that were reached.
         mutables: The identities of the reached objects whose state does not count.
-        holders: By the identity of such an object, the code that it holds besides its class.
+        holders: By the identity of such an object, the code that it holds.
         late_files: The files of the program's modules that the code imports as it runs.
     """
 
@@ -249,13 +240,8 @@ class Fingerprint(Program):
         for count, definition in enumerate(self._definitions, 1):
             yield self._describe_definition(definition)
             if count == len(self._definitions) and self.holders:
-                self._refer_to_held()
-
-    def _refer_to_held(self) -> None:
-        reached = tuple(f"{_locate_code(it)}.<locals>." for it in self.functions)
-        for held in _sort_members([it for found in self.holders.values() for it in found]):
-            if type(held) is not FunctionType or not _locate_code(held).startswith(reached):
-                self._refer(held)
+                for held in _sort_members([it for found in self.holders.values() for it in found]):
+                    self._refer(held)
 
     # ---- values ---------------------------------------------------------------------------------
 
@@ -317,7 +303,7 @@ class Fingerprint(Program):
             return self._describe(kind), state
         if id(value) not in self.mutables:
             self.mutables.add(id(value))
-            if held := [it for it in self.list_held(value) if it is not kind]:
+            if held := self.list_held(value):
                 self.holders[id(value)] = held
         return (self._refer(kind), _MUTABLE) if self._is_own_class(kind) else _MUTABLE
 
@@ -532,10 +518,6 @@ def read_variable(owner: Any, name: str = "") -> Any:
         return ABSENT
 
 
-def _locate_code(function: FunctionType) -> str:
-    return f"{function.__code__.co_filename}:{function.__code__.co_qualname}"
-
-
 def _sort_members(members: Any) -> list[Any]:
     def rank(member: Any) -> str:
         is_named = issubclass(type(member), type | FunctionType | enum.Enum)
@@ -554,8 +536,6 @@ def _iterate_parts(value: Any) -> Iterable[Any]:
             return vars(base)["__iter__"](value)  # type: ignore[no-any-return]
     if kind is functools.partial:
         return value.func, value.args, value.keywords
-    if kind is MethodType:
-        return value.__func__, value.__self__
     return [_read_attributes(value).get("__wrapped__")] if callable(value) else ()
 
 

@@ -70,8 +70,7 @@ PARTS = [
     "@_t = {'a': lambda: # + $}\ndef @(): return @_t['a']()",
     "def @_f(n): return # + $\n@_t = [('a', functools.partial(functools.cache(@_f), 0))]\n"
     "@ = lambda: @_t[0][1]()",
-    "class @_b:\n    def get(self): return # + $\nclass @_c: pass\n@_n = @_c()\n"
-    "@_n.part = @_b()\n@ = lambda: @_n.part.get()",
+    "class @_c:\n    def get(self): return # + $\n@_t = {'a': @_c}\n@ = lambda: @_t['a']().get()",
     "class @_c: pass\n@_t = []\ndef @():\n    @_t.extend([@_c(), lambda: 0])\n    return # + $",
     "@_n = types.MappingProxyType({'a': #})\ndef @(): return @_n['a'] + $",
     "@_n = string.Template('#')\ndef @(): return int(@_n.substitute()) + $",
@@ -276,6 +275,21 @@ def test_replaced_handler_causes_a_build_in_the_same_process():
     for number, edit in enumerate(["", "handlers = {'a': lambda: 2}", "handlers['a'] = lambda: 3"]):
         exec(edit, vars(program))
         assert [dsm.open_frozen("t", build=program.main) for _ in range(2)] == [[number + 1]] * 2
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "state.append(Report())",
+        "state.append(Report().show)",
+        "state.append((lambda start: lambda: start)(1.5))",
+        "data.transforms = [Report(), Report, Report.show]",
+    ],
+)
+def test_objects_that_a_run_has_stored_do_not_count(change):
+    source = "class Report:\n def show(self): pass\nclass Data: pass\nstate, data = [], Data()\n"
+    source += "def main(): return state, data\n"
+    assert hash_main(source) == hash_main(source + change)
 
 
 def test_code_that_an_object_of_a_library_holds_does_not_count():
