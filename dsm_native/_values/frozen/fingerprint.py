@@ -9,7 +9,8 @@ that it *holds*, as a table of handlers does. Those are described last, and only
 reached them. Held instances and closures do not count: a program adds them as it runs, so they
 differ between its runs and processes.
 
-The walk calls no code of the program, and imports only the modules behind a reached `lazy import`.
+The walk calls no code of the program, except through pydantic as it completes a model. It imports
+only the modules behind a reached `lazy import`.
 """
 
 from __future__ import annotations
@@ -445,6 +446,10 @@ class Fingerprint(Program):
         return parts
 
     def _describe_class(self, kind: type) -> Any:
+        if vars(kind).get("__pydantic_complete__") is False:
+            # Its first use would resolve its forward references, and so change its fields.
+            with suppress(Exception):  # the program may never use it
+                kind.model_rebuild(_types_namespace={})  # type: ignore[attr-defined]
         names = vars(kind).copy()
         parts = [kind.__name__, self._describe((type(kind), *kind.__bases__))]
         parts.append(self._describe_argument(_list_fields(kind)))

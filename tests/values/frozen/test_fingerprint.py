@@ -199,6 +199,13 @@ def test_wrapper_or_constant_of_a_library_counts(library, source):
     assert first == same != other
 
 
+def test_model_behind_a_forward_reference_counts_before_and_after_its_first_use():
+    pytest.importorskip("pydantic")
+    source = "from pydantic import BaseModel\nclass Order(BaseModel): lines: 'list[Line]' = []\n"
+    source += "class Line(BaseModel): n: int = %d\ndef main(): return Order()\n"
+    assert hash_main(source % 1 + "main()") == hash_main(source % 1) != hash_main(source % 2)
+
+
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports and frozendict")
 def test_constant_behind_a_lazy_import_counts():
     for number in 1, 22:
