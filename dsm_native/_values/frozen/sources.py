@@ -25,6 +25,7 @@ from dsm_native.exceptions import UsageError
 
 # The hash and the stamp are None if the content is unknown.
 Record = tuple[str, int, int | None, tuple[int, ...] | None]
+_File = tuple[str, str, os.stat_result]
 _Entry = tuple[str, str, os.stat_result, int]
 
 _TICK_S = 0.025  # Linux takes the times of files from a clock with a tick of up to 10 ms
@@ -56,6 +57,13 @@ def _is_database_scratch(path: str, length: int) -> bool:
     """Return whether SQLite has a file only while a connection is open, and no data in it."""
     is_similar = path.endswith("-shm") or (path.endswith("-wal") and not length)
     return is_similar and os.path.isfile(path[:-4])
+
+
+def _find_log(path: str, length: int) -> str | None:
+    """SQLite commits to a log beside the target of a link, and changes the database later."""
+    if not length or length % _PAGE_BYTES_MIN:
+        return None
+    return f"{os.path.realpath(path) if os.path.islink(path) else path}-wal"
 
 
 class Source:
@@ -99,6 +107,19 @@ class Source:
         return True
 
 
+def _add_logs(root: str, files: Iterable[_File]) -> Iterator[_File]:
+    """Also yield the log of each linked database, with its absolute folder."""
+    for folder, name, status in files:
+        path = f"{root}/{folder}{name}"
+        if (log := _find_log(path, status.st_size)) and log != f"{path}-wal":
+            with suppress(FileNotFoundError):
+                if (log_status := read_status(log)).st_size:
+                    yield f"{os.path.dirname(log)}/", os.path.basename(log), log_status
+            with suppress(FileNotFoundError):
+                status = read_status(path)  # the log may have been written back meanwhile
+        yield folder, name, status
+
+
 def _list_inputs(root: str, location: str, records: Sequence[Record]) -> Iterator[_Entry]:
     """Yield the files below a directory with their hashes, and leave out the outputs.
 
@@ -108,7 +129,7 @@ def _list_inputs(root: str, location: str, records: Sequence[Record]) -> Iterato
     from dsm_native._values.frozen.source_trees import walk_files
 
     outputs, stamp, frozen = Outputs(location), 0, []
-    for folder, name, status in walk_files(root, outputs):
+    for folder, name, status in _add_logs(root, walk_files(root, outputs)):
         if name[-4:-3] == "-" and _is_database_scratch(f"{root}/{folder}{name}", status.st_size):
             continue
         stamp ^= (code := hash_fields(folder + name, status.st_size, *_get_stamp(status)))
@@ -185,10 +206,8 @@ def inspect_sources(
 
     for path in inputs:
         source = add_source(path)
-        if type(source) is Source and source.length and not source.length % _PAGE_BYTES_MIN:
-            # SQLite commits to a log beside the target of a link, and changes the database later.
-            target = os.path.realpath(path) if os.path.islink(path) else path
-            if os.access(log := f"{target}-wal", os.F_OK):
+        if type(source) is Source and (log := _find_log(path, source.length)):
+            if os.access(log, os.F_OK):
                 add_source(log)
             add_source(path)  # the log may have been written back meanwhile
     return sorted(sources.values(), key=lambda it: (it.name, it.layout or 0, it.path))

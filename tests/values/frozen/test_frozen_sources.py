@@ -284,12 +284,13 @@ def test_database_stays_open_while_another_thread_could_lock_it():
         locked_files._retained.clear()
 
 
-@pytest.mark.parametrize("source", ["data", "data/app.db", "link.db"])
+@pytest.mark.parametrize("source", ["data", "data/app.db", "links/link.db", "links"])
 def test_commit_to_the_log_of_a_database_counts_and_a_read_does_not(source):
     def read():
         return [database.execute("SELECT count(*) FROM rows").fetchone()[0]]
 
-    os.symlink("data/app.db", "link.db")
+    os.mkdir("links")
+    os.symlink("../data/app.db", "links/link.db")
     with closing(sqlite3.connect("data/app.db", isolation_level=None)) as database:
         database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE rows(n)")
         for count in range(1, 3):
