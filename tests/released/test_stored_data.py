@@ -91,6 +91,19 @@ def test_frozen_files_of_this_version_and_each_release(tmp_path):
         frozen_files.check(shutil.copytree(directory, tmp_path / directory.parent.name))
 
 
+@each_release("frozen")
+def test_upgrade_rebuilds_no_frozen_file_and_a_later_edit_does(path, tmp_path):
+    def build():
+        raise AssertionError("the file is current")
+
+    folder = shutil.copytree(path, tmp_path / "frozen")
+    for _ in range(2):
+        options = {"sources": [folder / "source.txt"], "version": "1"}
+        assert dsm.open_frozen(folder / "table.frozen", build=build, **options)["counter"]["s"] == 4
+        assert dsm.open_frozen(folder / "tuple.frozen", build=build)[2] == "b"
+    assert dsm.open_frozen(folder / "tuple.frozen", build=lambda: ["edited"]) == ["edited"]
+
+
 @each_release("store.sqlite")
 def test_sqlite_store(path, tmp_path):
     copy = shutil.copy(path, tmp_path)
