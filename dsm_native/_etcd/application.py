@@ -533,6 +533,10 @@ class Application:
         token = self.session().token()
         return arrive, (self.url, self.host_name, self._gateway.timeout_s, token)
 
+    def _identify_shared(self) -> tuple[Any, ...]:
+        """Return what an actor's arguments compare, which excludes the session's revision."""
+        return self.url, self.host_name
+
     @property
     def _leases(self) -> Leases:
         return self._process_leases.get()

@@ -247,6 +247,10 @@ class _Metric(SeriesCore):
         state.update(_about=self._definition.fields, _made=self._definition.defined_at)
         return copyreg.__newobj__, (type(self),), state  # type: ignore[attr-defined]
 
+    def _identify_shared(self) -> tuple[Any, ...]:
+        """Return what an actor's arguments compare, which excludes the time and the children."""
+        return self._cluster, self.name, self._labelnames, self._labelvalues
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         state = {name: value for name, value in state.items() if name != "_labelnames"}
         definition = Definition(state["name"], state.pop("_about"), state.pop("_made"))

@@ -85,6 +85,19 @@ def test_arguments_of_shared_methods_take_effect(shop):
     assert not lock.locked()
 
 
+def test_objects_are_the_same_arguments_of_an_actor_after_a_write(both, shop):
+    def create(name):
+        objects = shop.region(name), shop.queue(name), shop.counter(name), shop.lock(name)
+        return both["local"].actor(list, args=[objects], name="holder")
+
+    actor = create("arguments")
+    shop.counter("arguments").add()
+    assert create("arguments") == actor
+    with pytest.raises(dsm.UsageError, match="other arguments"):
+        create("other arguments")
+    both["local"].stop_actor(actor)
+
+
 def test_counter(shop):
     counter = shop.counter("a/b: ü")
     assert (counter.get(), counter.add(), counter.add(delta=np.int64(4))) == (0, 1, 5)

@@ -133,6 +133,10 @@ class Channel(ChannelCore):
         settings = self.history, self.position, self.ttl
         return reattach_object, (self._handle.name, "channel", self.name, *settings)
 
+    def _identify_shared(self) -> tuple[Any, ...]:
+        """Return what an actor's arguments compare, which excludes the reader's position."""
+        return self._handle.name, self.name
+
 
 class _Sweeper:
     """Frees expired channels in a cluster without an owner, which may have no node to do it."""

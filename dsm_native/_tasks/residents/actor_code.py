@@ -18,7 +18,6 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native._base.value_digest import ByValue, digest_value, name_definition
-from dsm_native._store.sync.channels import Channel
 from dsm_native._tasks.shipping.namespaces import globals_of
 
 _LITERALS = (int, float, complex, bool, str, bytes, type(None))
@@ -153,8 +152,9 @@ def find_changed_module(modules: Modules) -> str:
 
 class _ByName(ByValue):
     def persistent_id(self, value: Any) -> Any:
-        if isinstance(value, Channel):  # its pickle has the position, which each message advances
-            return "channel", value._handle.name, value.name
+        # A handle has this method if its pickle differs from one process or moment to the next.
+        if (identify := getattr(type(value), "_identify_shared", None)) is not None:
+            return type(value), *identify(value)
         return super().persistent_id(value)
 
     def identify(self, definition: Any) -> str:

@@ -17,6 +17,7 @@ from processes import await_exit, await_removal, eventually, run
 import dsm_native as dsm
 from dsm_native._cluster.dashboard.page import _actors
 from dsm_native._tools.cli.top import resident_lines
+from dsm_native.prometheus import Counter
 
 TIMEOUT_S = 60
 
@@ -201,6 +202,18 @@ def test_channel_is_the_same_argument_after_a_message(one):
     assert create("published") == actor
     with pytest.raises(dsm.UsageError, match="other arguments"):
         create("other")
+    one.stop_actor(actor)
+
+
+def test_metric_that_is_defined_again_is_the_same_argument(one):
+    def create(label):
+        metric = Counter("jobs", "Finished jobs.", ["kind"], cluster=one)
+        return one.actor(dict, kwargs={"jobs": metric.labels(label)}, name="measured")
+
+    actor = create("mail")
+    assert create("mail") == actor
+    with pytest.raises(dsm.UsageError, match="other arguments"):
+        create("print")
     one.stop_actor(actor)
 
 
