@@ -100,10 +100,21 @@ dsm_status dsm_table_probe(dsm_call *call, unsigned node, uint32_t stripe, const
   return DSM_OK;
 }
 
+/* Requests the objects from slot `at` to the next empty one, so that their cache misses overlap. */
+static void prefetch_way(const dsm_space *space, unsigned node, const dsm_table *table,
+                         uint32_t at) {
+  for (; at < table->capacity; at++) {
+    uint64_t slot = dsm_load_relaxed_u64(&table->slots[at]);
+    if (slot == DSM_SLOT_EMPTY) return;
+    dsm_prefetch_object(space, node, slot);
+  }
+}
+
 bool dsm_table_way_valid(dsm_call *call, unsigned node, uint32_t stripe, const dsm_table *table,
                          uint64_t hash) {
   if (!table->slots) return true;
   uint32_t at = dsm_slot_home(hash, table->capacity);
+  prefetch_way(call->space, node, table, at);
   for (uint32_t step = 0; step < table->capacity; step++) {
     uint64_t slot = dsm_load_relaxed_u64(&table->slots[at]);
     dsm_header header;

@@ -128,17 +128,20 @@ static inline bool dsm_offset_fits(const dsm_space *space, uint64_t offset) {
          offset + 2 * DSM_ALLOC_UNIT_BYTES <= space->layout.node_bytes;
 }
 
+/* Prefetches the header and the start of the key of a slot's object, if it has one. */
+static inline void dsm_prefetch_object(const dsm_space *space, unsigned node, uint64_t slot) {
+  uint64_t offset = dsm_slot_offset(slot);
+  if (!dsm_offset_fits(space, offset)) return;
+  __builtin_prefetch(space->nodes[node].base + offset);
+  __builtin_prefetch(space->nodes[node].base + offset + sizeof(dsm_object_shm) + 15);
+}
+
 /* For a pass over all slots that has reached `index`: prefetches the header of a later object. */
 static inline void dsm_prefetch_ahead(const dsm_space *space, unsigned node, const dsm_table *table,
                                       uint32_t index) {
   const uint32_t distance = 24;
-  for (uint32_t i = index ? index + distance : 0; i <= index + distance && i < table->capacity;
-       i++) {
-    uint64_t offset = dsm_slot_offset(dsm_load_relaxed_u64(&table->slots[i]));
-    if (!dsm_offset_fits(space, offset)) continue;
-    __builtin_prefetch(space->nodes[node].base + offset);
-    __builtin_prefetch(space->nodes[node].base + offset + sizeof(dsm_object_shm) + 15);
-  }
+  for (uint32_t i = index ? index + distance : 0; i <= index + distance && i < table->capacity; i++)
+    dsm_prefetch_object(space, node, dsm_load_relaxed_u64(&table->slots[i]));
 }
 
 /* Reads the header at `offset`. True if the object is live and inside the segment. */
