@@ -3,7 +3,7 @@
 A node outlives the application's processes, so its modules may be from an earlier release. It
 records the file of each module that it imports. Before it claims a submitter's first task, it
 checks that those files are unchanged and that the submitter's `sys.path` leads to them. Each import
-is checked once per submitter, so consecutive tasks cost nothing. A process counts as a new
+is checked once per submitter and path, so consecutive tasks cost nothing. A process counts as a new
 submitter after it has reloaded a module (reloads.py).
 
 On a mismatch, the node writes a handover file and exits. The unclaimed task is queued again and
@@ -34,6 +34,7 @@ SUBMITTERS_MAX = 1024  # a forgotten submitter is only checked again
 _HANDOVER = "DSM_NATIVE_HANDOVER"  # carries the reservation across `exec`
 
 _Signature = tuple[int, int, int, int]
+_Client = tuple[str, ...]  # a submitter's token, followed by its `sys.path`
 
 
 def _signature(file: str) -> _Signature | None:
@@ -71,10 +72,12 @@ class _Import:
 
     Args:
         is_root: Whether `sys.path` decides where the module is, instead of its package.
+        importer: The token of the submitter whose task has imported it.
     """
 
-    def __init__(self, name: str, file: str, is_root: bool) -> None:
+    def __init__(self, name: str, file: str, is_root: bool, importer: str = "") -> None:
         self.name, self.file, self.signature = name, file, _signature(file)
+        self.importer = importer
         self.directory = _directory_of(file) if is_root else None
 
     def find_difference(self, path: list[str]) -> str:
@@ -99,6 +102,7 @@ class _Recorder:
     def __init__(self) -> None:
         self.imports = [_Import("dsm_native", sys.modules["dsm_native"].__file__ or "", False)]
         self.latest = {"dsm_native": self.imports[0]}
+        self.importer = ""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: Any = None
@@ -119,7 +123,8 @@ class _Recorder:
         package = sys.modules.get(name.rpartition(".")[0])
         known = self.latest.get(name)
         if known is None or (known.file, known.signature) != (file, _signature(file)):
-            self.latest[name] = _Import(name, file, getattr(package, "__file__", None) is None)
+            is_root = getattr(package, "__file__", None) is None
+            self.latest[name] = _Import(name, file, is_root, self.importer)
             self.imports.append(self.latest[name])
 
 
@@ -131,8 +136,8 @@ class Release:
         position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
         sys.meta_path.insert(position, self._recorder)
         self._installation = find_installation()
-        self._checked: dict[str, int] = {}  # submitter -> the number of imports that suit it
-        self._current = ""
+        self._checked: dict[_Client, int] = {}  # the number of imports that suit each
+        self._current: _Client = ()
         self._reserved_for, self._reserved_path, self._reserved_until = "", [""], 0.0
         if handover := os.environ.pop(_HANDOVER, ""):
             self._reserved_for, self._installation, self._reserved_path = pickle.loads(
@@ -164,7 +169,7 @@ class Release:
         """
         submitter = environment.submitter
         token, count = submitter.token, len(self._recorder.imports)
-        if token == self._current:
+        if (client := (token, *environment.path)) == self._current:
             return ""
         if self._current:
             self._checked[self._current] = count  # its own tasks have imported the rest
@@ -172,19 +177,21 @@ class Release:
         if not started_for_it:
             if not any_installation and submitter.installation != self._installation:
                 return f"the node runs {self._installation}, not {submitter.installation}"
-            if difference := self._find_difference(environment):
+            if difference := self._find_difference(environment, client):
                 return difference
         if len(self._checked) >= SUBMITTERS_MAX:
             del self._checked[next(iter(self._checked))]
-        self._checked[token], self._current = count, token
+        self._checked[client], self._current, self._recorder.importer = count, client, token
         if token == self._reserved_for:
             self._reserved_for = ""
         return ""
 
-    def _find_difference(self, environment: NodeEnvironment) -> str:
+    def _find_difference(self, environment: NodeEnvironment, client: _Client) -> str:
         submitter, recorder = environment.submitter, self._recorder
-        unchecked = recorder.imports[self._checked.get(submitter.token, 0) :]
-        if len(unchecked) > 1 and submitter.token not in self._checked:
+        # A module that the submitter's own tasks have imported outlasts a change of its path.
+        later = recorder.imports[self._checked.get(client, 0) :]
+        unchecked = [module for module in later if module.importer != submitter.token]
+        if len(unchecked) > 1 and client not in self._checked:
             sys.path_importer_cache.clear()  # a finder may have listed an earlier directory
         for module in unchecked:
             is_loaded = module.name in sys.modules and recorder.latest[module.name] is module
@@ -194,7 +201,7 @@ class Release:
 
     def is_abandoned(self) -> bool:
         """Return whether all submitters that this process has served have exited."""
-        return not any(_is_alive(int(token.partition(":")[0])) for token in [*self._checked])
+        return not any(_is_alive(int(token.partition(":")[0])) for token, *_ in [*self._checked])
 
 
 def _is_alive(pid: int) -> bool:

@@ -213,6 +213,21 @@ def test_first_import_after_an_edit_replaces_the_code_of_a_node(single, write_mo
     assert single.submit(importlib.import_module(write_module(30)).scale, 1).result() == 30
 
 
+def test_new_entry_of_the_path_outranks_only_the_modules_of_other_programs(
+    single, tmp_path, monkeypatch
+):
+    def read_folder(folder):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "folder_name.py").write_text(f"NAME = {folder!r}")
+        monkeypatch.syspath_prepend(tmp_path / folder)
+        return single.submit(lambda: __import__("folder_name").NAME).result()
+
+    with Child(lambda send: send(read_folder("theirs"))) as other:
+        assert other.receive() == "theirs"
+    single.submit(int).result()
+    assert [read_folder("ours"), read_folder("later")] == ["ours", "ours"]
+
+
 def test_node_that_cannot_restart_refuses_a_reloaded_module(write_module):
     features = importlib.import_module(write_module(2))
     with dsm.Cluster(nodes=1, stripes=16, recovery="none") as cluster:
