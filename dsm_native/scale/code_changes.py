@@ -2,7 +2,8 @@
 
 A node does that once for each submitting process, and restarts on a difference (nodes/releases.py).
 A worker of Dask or Ray outlives many versions of a program. It therefore counts as a new submitter
-for each new executor, and after Dask's `upload_file`. The caller holds a lock.
+for each new executor, and after Dask's `upload_file`. That also discards the worker's own reload of
+an unchanged upload, which must not restart the nodes. The caller holds a lock.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def _list_uploads() -> list[str]:
 
 
 def _record_upload(path: str) -> bool:
-    """Return whether the file has new content."""
+    """Return whether the file has been uploaded since the last call."""
     known, info = _uploads.get(path), os.stat(path)
     signature = info.st_ctime_ns, info.st_size
     if known is not None and known.signature == signature:
@@ -61,9 +62,8 @@ def _record_upload(path: str) -> bool:
         digest = hashlib.file_digest(file, "blake2b").digest()
     if known is None or known.digest != digest:
         _uploads[path] = _Upload(digest, info.st_mtime_ns, signature)
-        return True
-    # A program uploads its modules in each run. The nodes would take the new time for an edit.
-    if info.st_mtime_ns != known.modified_ns:
-        os.utime(path, ns=(info.st_atime_ns, known.modified_ns))
-    _uploads[path] = known._replace(signature=signature)
-    return False
+    else:  # a program uploads its modules in each run, and the nodes would take that for an edit
+        if info.st_mtime_ns != known.modified_ns:
+            os.utime(path, ns=(info.st_atime_ns, known.modified_ns))
+        _uploads[path] = known._replace(signature=signature)
+    return True

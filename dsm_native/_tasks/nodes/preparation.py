@@ -39,6 +39,7 @@ class Submitter(NamedTuple):
     installation: str  # see `find_installation`
     launch: bytes  # a pickle of the command, directory and environment that would start a node
     is_bundled: bool = False  # see `lacks_interpreter`
+    reloads: tuple[tuple[str, int], ...] = ()  # see `Imports`
 
 
 submitter: Submitter | None = None  # on a node, the one being served
@@ -70,14 +71,14 @@ def _find_submitter() -> Submitter:
     global submitter, _imports
     found = submitter
     if found is None or (_imports is not None and _imports.has_new_code()):
-        imports = Imports()
-        submitter = found = describe_submitter()
+        imports = Imports(None if found is None else _imports)
+        submitter = found = describe_submitter()._replace(reloads=(*imports.reloads.items(),))
         _imports = imports
     return found
 
 
 def forget_submitter() -> None:
-    """Count as a new submitter from now on, for which the nodes check their modules again."""
+    """Count as a new submitter from now on, for which the nodes check their files again."""
     global submitter
     if attached.own() is None:  # a task's child continues to work for the task's submitter
         submitter = None

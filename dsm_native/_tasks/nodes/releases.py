@@ -4,7 +4,7 @@ A node outlives the application's processes, so its modules may be from an earli
 records the file of each module that it imports. Before it claims a submitter's first task, it
 checks that those files are unchanged and that the submitter's `sys.path` leads to them. Each import
 is checked once per submitter and path, so consecutive tasks cost nothing. A process counts as a new
-submitter after it has reloaded a module (reloads.py).
+submitter after it has reloaded a module (reloads.py). An earlier import of that module mismatches.
 
 On a mismatch, the node writes a handover file and exits. The unclaimed task is queued again and
 loses no retry. The successor reads the file and executes the submitter's interpreter, with its
@@ -77,13 +77,15 @@ class _Import:
 
     def __init__(self, name: str, file: str, is_root: bool, importer: str = "") -> None:
         self.name, self.file, self.signature = name, file, _signature(file)
-        self.importer = importer
+        self.importer, self.imported_ns = importer, time.monotonic_ns()
         self.directory = _directory_of(file) if is_root else None
 
-    def find_difference(self, path: list[str]) -> str:
-        """Describe why a new process with this `sys.path` would get other code, or return ""."""
+    def find_difference(self, path: list[str], reloaded_ns: int) -> str:
+        """Describe why a submitter with this `sys.path` has another module, or return ""."""
         if _signature(self.file) not in (None, self.signature):
             return f"{self.file} has changed since the node imported it"
+        if reloaded_ns > self.imported_ns:
+            return f"the program has reloaded {self.name!r} since the node imported it"
         if self.directory is not None:
             packages = self.name.split(".")[:-1]
             spec = PathFinder.find_spec(self.name, [os.path.join(one, *packages) for one in path])
@@ -193,10 +195,12 @@ class Release:
         unchecked = [module for module in later if module.importer != submitter.token]
         if len(unchecked) > 1 and client not in self._checked:
             sys.path_importer_cache.clear()  # a finder may have listed an earlier directory
+        reloads = dict(submitter.reloads)
         for module in unchecked:
-            is_loaded = module.name in sys.modules and recorder.latest[module.name] is module
-            if is_loaded and (difference := module.find_difference(environment.path)):
-                return difference
+            if module.name in sys.modules and recorder.latest[module.name] is module:
+                reloaded_ns = reloads.get(module.name, 0)
+                if difference := module.find_difference(environment.path, reloaded_ns):
+                    return difference
         return ""
 
     def is_abandoned(self) -> bool:

@@ -1,6 +1,8 @@
 """Detects that this process may have newer code than the nodes that have run its tasks.
 
-A false alarm only makes those nodes compare their modules with the files again (releases.py).
+A false alarm only makes those nodes compare their modules with the files again (releases.py). A
+reloaded module is outdated there even if its file is unchanged, because its top level may read
+variables or other files.
 """
 
 from __future__ import annotations
@@ -35,12 +37,22 @@ def _list_specs() -> dict[str, Any]:
 
 
 class Imports:
-    """This process's modules, since the nodes were last asked to compare theirs."""
+    """This process's modules, since the nodes were last asked to compare theirs.
 
-    def __init__(self) -> None:
-        self._since_ns = time.read_boot_date_ns() + time.monotonic_ns() - TIMESTAMP_SLACK_NS
+    Attributes:
+        reloads: By module, the monotonic time at which its latest reload was noticed.
+    """
+
+    def __init__(self, earlier: Imports | None) -> None:
+        now_ns = time.monotonic_ns()
+        self._since_ns = time.read_boot_date_ns() + now_ns - TIMESTAMP_SLACK_NS
         self._last_import, self._specs = find_last_import(), _list_specs()
         self._cell = self._count_cells()
+        self.reloads: dict[str, int] = {}
+        if earlier is not None:
+            old, new = earlier._specs, self._specs
+            names = [name for name, spec in new.items() if spec is not old.get(name, spec)]
+            self.reloads, self._specs = earlier.reloads | dict.fromkeys(names, now_ns), old | new
 
     @staticmethod
     def _count_cells() -> int:

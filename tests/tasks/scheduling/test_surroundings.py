@@ -185,7 +185,8 @@ def write_module(name, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
     def write(factor):
-        (tmp_path / f"{module}.py").write_text(f"def scale(x): return {factor} * x")
+        source = f"import os\nFACTOR = {factor}\ndef scale(x): return FACTOR * x"
+        (tmp_path / f"{module}.py").write_text(source)
         importlib.invalidate_caches()
         return module
 
@@ -196,15 +197,28 @@ def write_module(name, tmp_path, monkeypatch):
 def test_tasks_run_the_new_code_of_a_reloaded_module(single, write_module):
     features = importlib.import_module(write_module(2))
     assert single.map(features.scale, [1]) == [2]
-    pid = single.submit(os.getpid).result()
-    importlib.reload(features)
-    assert single.submit(os.getpid).result() == pid  # its file is unchanged
     write_module(30)
     assert single.map(importlib.reload(features).scale, [1]) == [30]
     write_module(400)
     assert single.submit(importlib.reload(features).scale, 1).result() == 400
     write_module(5000)
     assert single.executor(detach=True).submit(importlib.reload(features).scale, 1).result() == 5000
+
+
+def test_reloaded_module_reads_its_settings_again_on_each_node(write_module, monkeypatch):
+    def read(node):
+        return cluster.submit(lambda: (features.scale(1), os.getpid()), node=node).result()
+
+    monkeypatch.setenv("FACTOR", "2")
+    features = importlib.import_module(write_module("int(os.environ['FACTOR'])"))
+    other = importlib.import_module("colorsys")
+    with dsm.Cluster(nodes=2, stripes=16) as cluster:
+        assert [read(0)[0], read(1)[0]] == [2, 2]
+        monkeypatch.setenv("FACTOR", "3")
+        importlib.reload(features)
+        assert (first := read(0))[0] == 3
+        importlib.reload(other)
+        assert (read(0), read(1)[0]) == (first, 3)
 
 
 def test_first_import_after_an_edit_replaces_the_code_of_a_node(single, write_module):
