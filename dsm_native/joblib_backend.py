@@ -292,7 +292,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._settings = {name: settings.pop(name) for name in SETTINGS if name in settings}
         super().__init__(**settings)
         self._cluster = reattach(check_name(cluster)) if isinstance(cluster, str) else cluster
-        self._executor: ClusterExecutor | None = None
+        self._executor: Any = None  # of a cluster or of hosts
         self._throttle: Throttle | None = None
         self._resources = contextlib.ExitStack()  # added nodes and temporary files
         self._sizes, self._jobs = CallSizes(), 1
@@ -398,6 +398,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._throttle.clear()
             if isinstance(self._executor, ClusterExecutor):
                 submitter_of(self._executor).abandon()
+            else:
+                self._executor.abandon()
             self._executor.shutdown(wait=False, cancel_futures=True)
             self._executor = self._throttle = None
             if ensure_ready:

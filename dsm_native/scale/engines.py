@@ -78,6 +78,9 @@ class Engine(Protocol):
     def is_loss(self, error: BaseException) -> bool:
         """Return whether the error means that the worker was lost."""
 
+    def watch_connection(self) -> Callable[[], bool]:
+        """Return a function that reports whether the present connection can still finish calls."""
+
 
 async def _relay(
     future: futures.Future[Any], unfinished: list[Any], submit: Callable[[Unfinished], Any]
@@ -190,6 +193,9 @@ class DaskEngine:
     def is_loss(self, error: BaseException) -> bool:
         return type(error).__name__ == "KilledWorker"
 
+    def watch_connection(self) -> Callable[[], bool]:
+        return lambda: self.client.status == "running"
+
 
 @cache
 def _remote_function(ray: Any, run: Run) -> Any:
@@ -293,6 +299,14 @@ class RayEngine:
         killed = errors.WorkerCrashedError | errors.NodeDiedError | errors.OutOfMemoryError
         # A large result stays on its host until it is fetched, and is lost with that host.
         return isinstance(error, killed | errors.ObjectLostError)
+
+    def watch_connection(self) -> Callable[[], bool]:
+        def identify() -> str | None:  # each `ray.init` has another
+            ray = self.client
+            return ray.get_runtime_context().get_worker_id() if ray.is_initialized() else None
+
+        first = identify()
+        return lambda: identify() == first
 
 
 def _resolve(future: futures.Future[Any], outcome: object) -> None:

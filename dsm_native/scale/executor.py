@@ -2,6 +2,8 @@
 
 Calls are sent in chunks. Each chunk goes to one Dask or Ray worker, which runs it on its host's
 nodes. The engine's overhead of some milliseconds is therefore paid once per chunk.
+
+A normal exit waits for the calls, as it does for the tasks of a cluster (finishing.py).
 """
 
 from __future__ import annotations
@@ -18,15 +20,19 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
 from dsm_native._base.log import warn
+from dsm_native._base.per_process import PerProcess
 from dsm_native._base.progress import Bar
 from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_count, check_name
 from dsm_native._base.worker_defaults import deliver_records, describe_logging
 from dsm_native._etcd.application import observed_revisions
+from dsm_native._native import upstream
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.scheduling.broadcasts import Broadcasts
 from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
+from dsm_native._tasks.scheduling.finishing import is_exit_normal
 from dsm_native._tasks.scheduling.maps import rows_of
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.global_generators import note_initializer
@@ -49,6 +55,8 @@ from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
 from dsm_native.scale.script_classes import add_script_classes
 
 Result = TypeVar("Result")
+
+CONNECTION_CHECK_S = 0.2  # during the wait at the exit
 
 
 class HostsExecutor(futures.Executor):
@@ -120,6 +128,7 @@ class HostsExecutor(futures.Executor):
         self._is_shut_down = False
         # Results are unpickled in this thread, so that the engine's thread stays free.
         self._reader = futures.ThreadPoolExecutor(1, "dsm hosts")
+        self._is_connected = self._engine.watch_connection()
 
     # ---- submitting ----------------------------------------------------------------------------
 
@@ -187,6 +196,8 @@ class HostsExecutor(futures.Executor):
         future = submit(host, self._retries, run, chunk, *sources)
         with self._lock:
             self._running[future] = needs
+        if calls.form is None:  # as in `multiprocessing`, the exit does not wait for a pool
+            _awaited.get().add(self)
         future.add_done_callback(self._on_chunk_done)
         return future
 
@@ -440,6 +451,30 @@ class HostsExecutor(futures.Executor):
                 self._lock.wait_for(lambda: not self._running)
             self._reader.shutdown()
 
+    def _finish_calls(self) -> None:
+        """Wait for the present calls, except for those on which the program has given up."""
+        with self._lock:
+            running = list(self._running)
+        if not self._is_connected():
+            return
+        for future in running:
+            if isinstance(future, _HostFuture) and future.has_timed_out and future.chunk:
+                future.chunk.cancel()
+        with self._lock:
+            while not self._running.keys().isdisjoint(running) and self._is_connected():
+                self._lock.wait(CONNECTION_CHECK_S)
+
+
+_awaited: PerProcess[WeakSet[HostsExecutor]] = PerProcess(WeakSet)
+
+
+def _finish_before_exit() -> None:
+    for executor in list(_awaited.get()) if is_exit_normal() else ():
+        executor._finish_calls()
+
+
+upstream.call_before_thread_pools_stop(_finish_before_exit)  # Dask's client uses one
+
 
 class PlacedCalls:
     """Submits an executor's calls to one host. Created by `HostsExecutor.at`."""
@@ -461,6 +496,20 @@ class _HostFuture(futures.Future[Any]):
         super().__init__()
         self._engine = engine
         self.chunk: futures.Future[Reply] | None = None
+        self.has_timed_out = False
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Return the call's result, or raise its exception."""
+        self.exception(timeout)
+        return super().result()
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Return the call's exception, or None."""
+        try:
+            return super().exception(timeout)
+        except TimeoutError:
+            self.has_timed_out = True
+            raise
 
     def cancel(self) -> bool:
         """Cancel the call if it has not started, and return whether it is cancelled."""

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from etcd_members import etcd
-from processes import eventually
+from processes import eventually, run
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor
@@ -65,6 +65,9 @@ class Idle:
 
     def is_loss(self, error):
         return False
+
+    def watch_connection(self):
+        return bool
 
 
 @pytest.fixture
@@ -123,6 +126,39 @@ def test_ctrl_c_ends_the_block(idle):
         future = pool.submit(abs, 1)
         raise KeyboardInterrupt
     assert future.cancelled()
+
+
+ENDING = """
+import pathlib, sys, time
+from dsm_native.scale import HostsExecutor
+def save(number, folder=sys.argv[1]):
+    time.sleep(0.05)
+    pathlib.Path(folder, str(number)).touch()
+def hold(folder=sys.argv[1]):
+    while not pathlib.Path(folder, "released").exists():
+        time.sleep(0.01)
+def give_up(future):
+    try: future.result(0.01)
+    except TimeoutError: pass
+pool = HostsExecutor(client, linger=0, nodes=2)
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "count"),
+    [
+        ("pool.submit(save, 0); pool.executor().map(save, range(1, 6))", 6),
+        ("give_up(pool.submit(hold)); pool.submit(save, 0)", 1),
+        ("pool.submit(hold); 1 / 0", 0),
+        ("pool.submit(hold); getattr(client, 'close', client.shutdown)()", 0),
+    ],
+)
+def test_only_a_normal_exit_finishes_the_calls(pool, hosts, tmp_path, ending, count):
+    try:
+        run(hosts.connection + ENDING + ending, str(tmp_path))
+        assert len(os.listdir(tmp_path)) == count
+    finally:
+        (tmp_path / "released").touch()
 
 
 def test_only_a_call_that_has_not_started_can_be_withdrawn():
