@@ -198,6 +198,14 @@ def divide_chunks(chunks: Iterable[Calls], size: int) -> Iterator[Calls]:
             yield Calls(part, chunk.needs)
 
 
+def number_chunks(chunks: Iterable[Calls]) -> Iterator[Calls]:
+    """Give each chunk the position of its first call in the map."""
+    first = 0
+    for chunk in chunks:
+        yield chunk._replace(first=first)
+        first += chunk.length
+
+
 def encode_chosen_chunks(
     engine: Engine, function: Any, items: Iterable[Any], star: bool, size: int
 ) -> Iterator[Calls]:

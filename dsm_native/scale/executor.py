@@ -20,6 +20,7 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
 from dsm_native._base.log import warn
+from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.progress import Bar
 from dsm_native._base.task_settings import check_settings
@@ -36,6 +37,7 @@ from dsm_native._tasks.scheduling.finishing import is_exit_normal
 from dsm_native._tasks.scheduling.maps import rows_of
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.global_generators import note_initializer
+from dsm_native._tasks.shipping.namespaces import name_of
 from dsm_native._tasks.shipping.pickling import pickle_for_host
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.encoding import (
@@ -47,6 +49,7 @@ from dsm_native.scale.encoding import (
     divide_chunks,
     encode_chosen_chunks,
     encode_chunks,
+    number_chunks,
 )
 from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.frozen_parcels import release_frozen
@@ -169,7 +172,7 @@ class HostsExecutor(futures.Executor):
             if has_state(fn):
                 function = function._replace(is_fresh=True)
             calls = Calls([needs.encode_call(args, kwargs)], needs)
-            chunk = self._start_chunk(host, function, needs, calls)
+            chunk = self._start_chunk(host, function, needs, calls, name_of(fn))
         except BaseException as error:
             future.set_exception(error)
             raise
@@ -182,14 +185,14 @@ class HostsExecutor(futures.Executor):
             raise RuntimeError("cannot schedule new futures after shutdown")
 
     def _start_chunk(
-        self, host: Any, function: Code, common: Needs, calls: Calls
+        self, host: Any, function: Code, common: Needs, calls: Calls, name: str = ""
     ) -> futures.Future[Reply]:
         needs, chunk = Needs(self._engine, common, calls.needs), Chunk()
         chunk.settings, chunk.initializer = self._settings, self._initializer
         chunk.function, chunk.calls, chunk.whole_length = function, calls.calls, calls.whole_length
         chunk.parcels, chunk.handles, chunk.form = list(needs.parcels), needs.handles, calls.form
         chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
-        chunk.executor = self._id
+        chunk.executor, chunk.name = self._id, name
         chunk.first, chunk.logs = calls.first, describe_logging()
         sources = [parcel.source for parcel in needs.parcels.values()]
         submit = self._engine.submit if calls.form is None else self._engine.submit_batch
@@ -309,7 +312,10 @@ class HostsExecutor(futures.Executor):
                 parts = divide_chunks(parts, size)
             else:
                 parts = encode_chunks(engine, items, star, size)
-        chunks = (self._start_chunk(None, function, needs, part) for part in parts)
+        name = name_of(fn)
+        chunks = (
+            self._start_chunk(None, function, needs, one, name) for one in number_chunks(parts)
+        )
         pending = deque(itertools.islice(chunks, buffersize))
         deadline = deadline_of(timeout)
         if progress is True:
@@ -336,9 +342,11 @@ class HostsExecutor(futures.Executor):
         deadline: float | None,
         progress: Callable[[int], None] | None,
     ) -> Iterator[Any]:
+        end = 0  # the position after the current chunk
         try:
             while pending:
                 outcomes = self._outcomes(pending[0], deadline)
+                end += len(outcomes)
                 pending.popleft()
                 pending.extend(itertools.islice(chunks, 1))
                 if progress is not None:
@@ -348,7 +356,7 @@ class HostsExecutor(futures.Executor):
                     continue
                 outcomes.reverse()
                 while outcomes:
-                    yield decode_outcome(outcomes.pop())
+                    yield _decode_item(outcomes.pop(), end - len(outcomes) - 1)
         finally:
             for chunk in pending:
                 chunk.cancel()
@@ -474,6 +482,14 @@ def _finish_before_exit() -> None:
 
 
 upstream.call_before_thread_pools_stop(_finish_before_exit)  # Dask's client uses one
+
+
+def _decode_item(outcome: Any, position: int) -> Any:
+    try:
+        return decode_outcome(outcome)
+    except BaseException as error:
+        note_item(error, position)
+        raise
 
 
 class PlacedCalls:

@@ -252,10 +252,11 @@ def _run_calls(runner: _Runner, chunk: Chunk) -> Reply:
 
 
 def _start_calls(runner: _Runner, chunk: Chunk, calls: Sequence[Any]) -> MapResults:
-    submitter = runner.submitter
+    submitter, first = runner.submitter, max(chunk.first, 0)
     function = runner.prepare(chunk.function, bool(chunk.whole_length))
     if chunk.whole_length:
-        results = MapResults(submitter, 1, wrapped=True, whole=True)
+        results = MapResults(submitter, 1, wrapped=True, whole=True, first=first)
+        results.name = chunk.name
         group = Deferred(decode_whole, calls[0], chunk.revisions)
         return submit_group(submitter, function, results, group, chunk.whole_length)
     if chunk.initializer:  # the node's own unpickling shares the initializer's globals
@@ -263,5 +264,6 @@ def _start_calls(runner: _Runner, chunk: Chunk, calls: Sequence[Any]) -> MapResu
         calls = [call if type(call) in plain else Deferred(decode_call, call) for call in calls]
     if chunk.revisions:
         calls = [[call, chunk.revisions] for call in calls]
-    results = MapResults(submitter, submitter.width)  # not prompt: the reply needs all results
+    results = MapResults(submitter, submitter.width, first=first)  # the reply needs all results
+    results.name = chunk.name
     return submit_all(submitter, Supply(function, results, calls, submitter.payloads))

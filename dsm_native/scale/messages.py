@@ -84,7 +84,8 @@ class Chunk:
     calls: Sequence[Any]
     whole_length: int  # if not 0, `calls` has one encoded list of that many calls, for one node
     form: Any  # if not None, `calls` is the pickle or the `Source` of a batch (batches.py)
-    first: int  # the position of a batch's first item in its map, or -1 for a single call
+    name: str  # of an executor's function, for errors
+    first: int  # the position of the first item in its map, or -1 for a single call
     revisions: list[tuple[str, int]]
     parcels: list[str]
     handles: set[LocalHandle]

@@ -187,7 +187,7 @@ def test_errors_come_with_their_trace(pool):
     assert "in fail" in str(caught.value.__cause__)
     results = pool.map(fail, range(5))
     assert [next(results) for _ in range(3)] == [0, 1, 2]
-    with pytest.raises(WrongError):
+    with pytest.raises(WrongError, match="item 3 of the map"):
         next(results)
     with pytest.raises((TypeError, AttributeError)):
         pool.submit(abs, threading.Lock())
@@ -423,6 +423,16 @@ def test_a_call_that_kills_its_node(pool, tmp_path):
         assert list(again.map(work, range(10))) == list(range(10))
     with pytest.raises(dsm.WorkerLostError):
         pool.submit(os.kill, 0, signal.SIGKILL).result()  # its own group of processes
+
+
+@pytest.mark.parametrize("chunksize", [None, 4])
+@pytest.mark.parametrize("create", [int, np.array])
+def test_crash_in_a_map_names_its_item_and_function(pool, chunksize, create):
+    def work(number, _shared):
+        return os.kill(os.getpid(), signal.SIGKILL) if number == 6 else number
+
+    with pytest.raises(dsm.WorkerLostError, match=r"(?s)task 6 of \S*work\(\).*item 6 of"):
+        list(pool.map(work, range(9), [create(0)] * 9, chunksize=chunksize))
 
 
 @pytest.mark.parametrize("retries", [0, 1])
