@@ -12,10 +12,12 @@ from posix import urandom
 from typing import Any, NamedTuple, cast
 
 from dsm_native._native.frozen.frozen import View
+from dsm_native._native.tasks.payload import checksum
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native._tasks.scheduling.broadcasts import Broadcast
 from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
-from dsm_native._tasks.shipping.functions import fingerprint
+from dsm_native._tasks.shipping.functions import LARGE_MAX, fingerprint, has_state
+from dsm_native._tasks.shipping.namespaces import name_of
 from dsm_native._tasks.shipping.packing import Parts, split_value
 from dsm_native._tasks.shipping.pickling import pickle_for_host, pickled
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
@@ -24,7 +26,15 @@ from dsm_native.scale.batches import Form
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.frozen_parcels import reduce_frozen
 from dsm_native.scale.local_handles import LocalHandle, describe_handle
-from dsm_native.scale.messages import ATOMS, NUMBERS, PARCEL_BYTES_MIN, Code, Deferred, join_parts
+from dsm_native.scale.messages import (
+    ATOMS,
+    NUMBERS,
+    PARCEL_BYTES_MIN,
+    Code,
+    Deferred,
+    decode,
+    join_parts,
+)
 from dsm_native.scale.parcels import Parcel, load_private, load_shared
 
 CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
@@ -75,7 +85,7 @@ class Needs:
         limit = PARCEL_BYTES_MIN if is_reused else INLINE_BYTES_MAX
         data, *buffers = parts = self.split(code, limit)
         if buffers or len(data) >= limit:
-            data = self._add_parcel(parts)
+            data = self.add_parcel(parts).key
         return Code(data, tuple(self.parcels), urandom(16) if has_own_copy else b"")
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -89,32 +99,57 @@ class Needs:
         self.call_bytes += (size := sum(map(len, parts)))
         if size < INLINE_BYTES_MAX:
             return join_parts(parts)
-        return pickle.dumps(Deferred(load_private, self._add_parcel(parts)), 5)
+        return pickle.dumps(Deferred(load_private, self.add_parcel(parts).key), 5)
 
-    def _add_parcel(self, parts: Parts) -> str:
-        parcel = Parcel(self._engine, parts, None)
+    def add_parcel(self, parts: Parts, known: Parcel | None = None) -> Parcel:
+        """Add and return a parcel with these parts, which is `known` or else a new one."""
+        parcel = known or Parcel(self._engine, parts, None)
         self.parcels[parcel.key] = parcel
-        return parcel.key
+        return parcel
 
 
-class LastFunction:
-    """Encodes the functions of single calls. It reuses the pickle of an unchanged one."""
+class SentFunctions:
+    """Encodes the functions of one executor. Any thread may use it.
+
+    An unchanged function has the same `Code`, by which the nodes retain it. The latest version of a
+    large one therefore keeps its parcel.
+    """
 
     def __init__(self) -> None:
         self._known: tuple[Any, Any, Code, set[LocalHandle]] | None = None
+        self._large: dict[Any, tuple[Any, Parcel | None]] = {}  # with its digest; the oldest first
 
-    def encode(self, function: Any, needs: Needs) -> Code:
-        """Encode the function, and add what it needs. Any thread may call this."""
+    def encode(self, function: Any, needs: Needs, is_mapped: bool) -> Code:
+        """Encode the function of a map or a single call, and add what it needs."""
+        if has_state(function):
+            return needs.encode_code(function, is_reused=is_mapped)
         known, signature = self._known, fingerprint(function)
         if known is not None and known[0] is function and known[1] == signature:
             needs.handles |= known[3]
             return known[2]
         parcel_count = len(needs.parcels)
-        code = needs.encode_code(function, is_reused=False)
+        code = self._encode_by_content(function, needs, is_mapped)
         is_small = len(code.data) < PARCEL_BYTES_MIN and len(needs.parcels) == parcel_count
         if signature is not None and is_small:
             self._known = function, signature, code, set(needs.handles)
         return code
+
+    def _encode_by_content(self, function: Any, needs: Needs, is_mapped: bool) -> Code:
+        parts = needs.split(function, PARCEL_BYTES_MIN)
+        if (size := sum(map(len, parts))) < PARCEL_BYTES_MIN:
+            return Code(parts[0], tuple(needs.parcels))
+        slot = name_of(function), getattr(function, "__code__", None)
+        digest = [(len(part), checksum(part)) for part in parts]
+        earlier, parcel = self._large.pop(slot, (digest, None))
+        if earlier == digest or is_mapped or size >= INLINE_BYTES_MAX:
+            parcel = needs.add_parcel(parts, parcel if earlier == digest else None)
+            data: bytes | str = parcel.key
+        else:  # it may change before each call, and a message is then faster
+            parcel, data = None, pickle.dumps(Deferred(decode, join_parts(parts)), 5)
+        self._large[slot] = digest, parcel
+        for old in [*self._large.copy()][:-LARGE_MAX]:
+            self._large.pop(old, None)
+        return Code(data, tuple(needs.parcels))
 
 
 def list_future_types() -> tuple[Any, ...]:

@@ -43,8 +43,8 @@ from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.encoding import (
     CALLS_MAX,
     Calls,
-    LastFunction,
     Needs,
+    SentFunctions,
     choose_size,
     divide_chunks,
     encode_chosen_chunks,
@@ -123,7 +123,7 @@ class HostsExecutor(futures.Executor):
         if initializer is not None:  # each executor runs it, as its effects may have been undone
             note_initializer(initializer)
             self._initializer = self._needs.encode_code((initializer, initargs), has_own_copy=True)
-        self._broadcasts, self._last_function = Broadcasts(), LastFunction()
+        self._broadcasts, self._functions = Broadcasts(), SentFunctions()
         # The futures of chunks and of single calls, with the objects that they keep alive.
         self._running: dict[futures.Future[Any], object] = {}
         self._logging = threading.Lock()
@@ -168,7 +168,7 @@ class HostsExecutor(futures.Executor):
             needs = Needs(self._engine, self._needs)
         future.add_done_callback(self._on_done)
         try:
-            function = self._last_function.encode(add_script_classes(self._engine, fn), needs)
+            function = self._functions.encode(add_script_classes(self._engine, fn), needs, False)
             if has_state(fn):
                 function = function._replace(is_fresh=True)
             calls = Calls([needs.encode_call(args, kwargs)], needs)
@@ -324,7 +324,7 @@ class HostsExecutor(futures.Executor):
 
     def _encode_mapped(self, fn: Any, needs: Needs, buffersize: int | None) -> Code:
         """Encode the function of a map. Its state is copied as often as on one host."""
-        code = needs.encode_code(add_script_classes(self._engine, fn))
+        code = self._functions.encode(add_script_classes(self._engine, fn), needs, True)
         if not has_state(fn):
             return code
         return code._replace(is_fresh=True) if buffersize else code._replace(copy_id=urandom(16))
@@ -448,7 +448,7 @@ class HostsExecutor(futures.Executor):
         with self._lock:
             self._is_shut_down = True
             running = list(self._running)
-            self._needs = Needs(self._engine)
+            self._needs, self._functions = Needs(self._engine), SentFunctions()
         self._broadcasts.release()
         release_frozen(self._engine)
         for future in running if cancel_futures else ():

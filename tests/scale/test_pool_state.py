@@ -22,7 +22,7 @@ from dask_hosts import shared_host
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.scale import HostsPool
+from dsm_native.scale import HostsExecutor, HostsPool
 from dsm_native.scale.value_store import RECENT_MAX
 
 SCRIPT = """
@@ -123,6 +123,16 @@ def test_large_function_keeps_its_model_until_a_global_changes(pool, script):
         tokens.add(token)
     assert len(tokens) == 3
     assert len({pool.apply(script.get_token) for _ in range(3)}) == 1
+
+
+def test_large_function_of_an_executor_keeps_its_model_until_a_global_changes(hosts, script):
+    with HostsExecutor(hosts.client, cluster=hosts.names[0], nodes=1, linger=0) as pool:
+        for script.STEP in range(2):
+            script.DATA = np.ones(100_000 + script.STEP)
+            results = {pool.submit(script.predict).result() for _ in range(8)}
+            results.update(*(pool.map(script.predict, range(3)) for _ in range(8)))
+            assert {tuple(rest) for _, *rest in results} == {(120_000 + script.STEP, script.STEP)}
+            assert len(results) <= 2 + script.STEP  # for each worker, and the first changed call
 
 
 def test_function_keeps_its_model_while_its_bound_arguments_change(pool, script):
