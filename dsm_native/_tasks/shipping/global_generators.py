@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
 from functools import partial
-from types import FunctionType, MethodType
+from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any, NoReturn
 
 from dsm_native._native.values.generators import reduce_global_generator
@@ -104,6 +104,8 @@ def _list_classes() -> tuple[type, ...]:
 
 
 def _is_private(value: Any, kinds: tuple[type, ...]) -> bool:
+    if type(value) in (MethodType, BuiltinMethodType):  # as in `normal = rng.normal`
+        value = value.__self__
     return issubclass(type(value), kinds) and not reduce_global_generator(value)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import pickle
+import random
 import sys
 from functools import partial
 from multiprocessing import shared_memory
@@ -132,6 +133,15 @@ def test_model_loads_once_for_each_setting(node, script, has_initializer, count,
                 pool.submit(partial(len, bytes(size))).result()
                 pool._submitter.scheduler.functions.release_large()  # as when it is idle
     assert [rate for rate, *_ in dict.fromkeys(models)] == [1, 2, 3]
+
+
+def test_global_method_of_a_private_generator_is_refused(node, script):
+    exec("def draw(_): return method()", vars(script))
+    for script.method in np.random.default_rng(1).normal, random.Random(1).random:
+        with pytest.raises(dsm.UsageError, match="generator 'method'"):
+            node.map(script.draw, [0])
+    for script.method in np.random.rand, random.random:
+        assert len(set(node.map(script.draw, range(3)))) == 3
 
 
 def test_large_function_is_released_with_its_global(node, script):
