@@ -13,9 +13,17 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from dsm_native._base.threads import Thread, green, guarded, join_unless_in_hub
+from dsm_native._base.threads import Thread, green, guarded, is_in_hub, join_unless_in_hub
 from dsm_native._native import upstream
 from dsm_native._native.forks import call_in_child
+
+CHECK_S = 0.1  # whether another thread has closed the queue during a wait
+_local = threading.local()
+
+
+def is_in_callback() -> bool:
+    """Return whether this thread serves a queue of calls."""
+    return hasattr(_local, "calls")
 
 
 class Calls:
@@ -40,8 +48,16 @@ class Calls:
             thread.start()
             self._thread = thread
 
+    def wait(self) -> None:
+        """Wait until the present calls have run, unless the caller is such a call."""
+        thread = self._thread
+        if thread is not None and not is_in_callback() and not is_in_hub():
+            self.calls.put((has_run := threading.Event()).set)
+            while thread.is_alive() and not has_run.wait(CHECK_S):
+                pass
+
     def close(self) -> None:
-        """Wait until all calls have run. Return immediately if called from one of them."""
+        """Wait until all calls have run, unless the caller is one of them. No later call runs."""
         thread, self._thread = self._thread, None
         if thread is not None:
             self.calls.put(None)
@@ -54,6 +70,7 @@ class Calls:
 
 
 def _run_calls(calls: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+    _local.calls = calls
     while (call := calls.get()) is not None:
         guarded(call)
         del call

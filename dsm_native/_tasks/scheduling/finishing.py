@@ -1,13 +1,13 @@
 """Waits for the submitted tasks when a program closes a cluster or exits.
 
-The wait covers the tasks of `Cluster.submit` and of executors that exist at its start, so a thread
-that keeps submitting cannot prolong it. The program has given up on a task whose `result` has timed
-out. After an exception or Ctrl-C, nothing waits, and the tasks end with their scheduler.
+The wait covers the tasks of `Cluster.submit` and of executors that exist at its start, their
+callbacks, and the tasks that those submit. Another thread that keeps submitting cannot prolong it.
+The program has given up on a task whose `result` has timed out. After an exception or Ctrl-C,
+nothing waits, and the tasks end with their scheduler.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
 from typing import Any
@@ -15,7 +15,7 @@ from typing import Any
 from dsm_native._native import upstream
 from dsm_native._store import attached
 from dsm_native._tasks.scheduling.scheduler import Scheduler, unfinished
-from dsm_native._tasks.scheduling.submitter import executors
+from dsm_native._tasks.scheduling.submitter import Submitter, executors
 from dsm_native.exceptions import ClosedError
 
 _interrupted: set[int] = set()  # the pid of this process, once Ctrl-C has ended a wait at its exit
@@ -29,11 +29,30 @@ def finish_tasks(scheduler: Scheduler) -> None:
     """
     if scheduler.foreign:
         return
+    follow_ups: list[Any] = []
+    scheduler.follow_ups = follow_ups
+    try:
+        submitters = _list_submitters(scheduler)
+        futures = [future for one in submitters for future in one.futures.copy()]
+        own = [one for one in submitters if one not in scheduler.submitters]
+        _wait_for(scheduler, futures, [results for one in own for results in one.maps.copy()])
+        while follow_ups:
+            futures = follow_ups.copy()
+            del follow_ups[: len(futures)]
+            _wait_for(scheduler, futures, [])
+    except ClosedError:  # the stop of the cluster has ended all tasks
+        pass
+    finally:
+        scheduler.follow_ups = None
+
+
+def _list_submitters(scheduler: Scheduler) -> list[Submitter]:
     own = [one for one in list(executors.get()) if one.scheduler is scheduler]
-    submitters = own if attached.own() is not None else [*own, *scheduler.submitters]
-    futures = [future for one in submitters for future in one.futures.copy()]
+    return own if attached.own() is not None else [*own, *scheduler.submitters]
+
+
+def _wait_for(scheduler: Scheduler, futures: list[Any], maps: list[Any]) -> None:
     awaited = [future for future in futures if not future._has_timed_out]
-    maps = [results for one in own for results in one.maps.copy()]
 
     def is_finished() -> bool:
         for _ in range(len(awaited)):
@@ -46,10 +65,9 @@ def finish_tasks(scheduler: Scheduler) -> None:
         for future in futures:
             if future._has_timed_out:  # the other tasks may need its node
                 future.interrupt(force=True)
-        with contextlib.suppress(ClosedError):  # the stop of the cluster has ended all tasks
-            scheduler.wait_until(is_finished, None)
-            for submitter in submitters:
-                submitter.callbacks.close()
+        scheduler.wait_until(is_finished, None)
+    for submitter in _list_submitters(scheduler):
+        submitter.callbacks.wait()
 
 
 def is_exit_normal() -> bool:
@@ -72,8 +90,6 @@ def _finish_before_exit() -> None:
             cluster._finish_tasks()
         for scheduler in unfinished | {submitter.scheduler for submitter in submitters}:
             finish_tasks(scheduler)
-        for submitter in submitters:
-            submitter.callbacks.close()
     except KeyboardInterrupt:
         _interrupted.add(os.getpid())
         raise

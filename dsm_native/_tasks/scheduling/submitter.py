@@ -26,7 +26,7 @@ from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, 
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store import attached
 from dsm_native._store.health.detection import unpacked
-from dsm_native._tasks.scheduling.callbacks import Calls
+from dsm_native._tasks.scheduling.callbacks import Calls, is_in_callback
 from dsm_native._tasks.scheduling.dependencies import Dependent, encode_others
 from dsm_native._tasks.scheduling.future import TaskFuture
 from dsm_native._tasks.scheduling.inputs import take_futures
@@ -132,6 +132,8 @@ class Submitter:
             if not scheduler.withdraw(task):
                 scheduler.abandon(future)
             raise
+        if (follow_ups := scheduler.follow_ups) is not None and is_in_callback():
+            follow_ups.append(future)
         return future
 
     def prepare(self, fn: Callable[..., Any], counted: bool = True) -> Function:

@@ -25,6 +25,25 @@ GIVE_UP = """
 try: cluster.submit(time.sleep, 600).result(0.01)
 except TimeoutError: pass
 """
+CHAIN = """
+def submit(number):
+    if number < 5:
+        cluster.submit(save, number).add_done_callback(lambda _: submit(number + 1))
+submit(0)
+"""
+LATE_CALLBACK = """
+future = cluster.submit(time.sleep, 0.1)
+future.add_done_callback(lambda _: [*map(save, range(5))])
+future.result()
+"""
+LATE_THREAD = """
+import asyncio
+async def serve():
+    threading.main_thread().join()
+    await asyncio.gather(*map(asyncio.wrap_future, save_all(cluster)))
+cluster.submit(time.sleep, 0.1).add_done_callback(id)
+threading.Thread(target=asyncio.run, args=(serve(),)).start()
+"""
 
 
 @pytest.mark.parametrize(
@@ -36,6 +55,10 @@ except TimeoutError: pass
         "with dsm.Cluster(nodes=1) as owned: results = owned.executor().map(save, range(5))",
         "cluster.map(abs, [1]); atexit.register(save_all, cluster)",
         GIVE_UP + "save_all(cluster)",
+        CHAIN,
+        CHAIN + "cluster.close(); os._exit(0)",
+        LATE_CALLBACK,
+        LATE_THREAD,
         "save_all(dsm.Cluster(nodes=1)); gc.collect()",
         "save_all(dsm.Cluster(nodes=1).executor()); gc.collect()",
     ],
