@@ -27,6 +27,7 @@ from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
 from dsm_native._native import steady_time as time
 from dsm_native._tasks.nodes.launch import find_installation, python_path
 from dsm_native._tasks.nodes.preparation import NodeEnvironment
+from dsm_native._tasks.nodes.process_tags import write_tag
 from dsm_native._tasks.nodes.surroundings import NODE_VARIABLES
 
 RESERVED_S = 1.0  # how long a successor waits for the submitter that it was started for
@@ -264,6 +265,7 @@ def follow_handover(cluster: str, node: int) -> None:
     variables |= {name: os.environ[name] for name in NODE_VARIABLES if name in os.environ}
     with contextlib.suppress(OSError):
         os.chdir(directory)
+    write_tag(0)  # `exec` hides the command, so this would pass for a stray of the starting node
     with contextlib.suppress(OSError):  # the submitter's interpreter has been deleted
         os.execve(command[0], [*command, *sys.argv[1:]], variables)
     os.environ[_HANDOVER] = variables[_HANDOVER]

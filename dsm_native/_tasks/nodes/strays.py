@@ -69,6 +69,7 @@ def _find_strays() -> Iterator[tuple[int, int]]:
                 and worker not in (pid, os.getpgid(pid))
                 and os.readlink(f"/proc/{pid}/ns/pid") == namespace
                 and not _is_node(pid)
+                and read_tag(pid) == (session, worker)  # a node drops it before another `exec`
             ):
                 yield pid, worker
         except OSError:  # it has exited, or belongs to another user

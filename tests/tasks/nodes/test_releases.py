@@ -9,7 +9,7 @@ import sys
 import venv
 from contextlib import ExitStack, contextmanager
 
-from processes import environment, eventually
+from processes import environment, eventually, run
 
 import dsm_native as dsm
 from dsm_native._base.stale_segments import clean_expired
@@ -154,3 +154,18 @@ def test_an_environment_larger_than_a_record(name, tmp_path, monkeypatch):
     files = [file for file in tmp_path.rglob("*") if file.is_file()]
     assert files
     assert not any(secret[:64].encode() in file.read_bytes() for file in files)
+
+
+SUCCESSOR = """
+import os, sys
+from dsm_native._tasks.nodes import process_tags, releases, strays
+strays.tag_descendants()  # stands for the tag of the node that has started this process
+os.execve = lambda *_: print((process_tags.read_tag(0) or (0, 0))[1])
+releases.follow_handover(sys.argv[1], 1)
+"""
+
+
+def test_successor_is_no_stray_of_its_parent_while_exec_hides_its_command(name):
+    with dsm.Cluster(nodes=1, name=name, stripes=16):
+        releases.hand_over(name, 1, preparation.current_environment())
+        assert run(SUCCESSOR, name).stdout == "0\n"
