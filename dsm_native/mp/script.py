@@ -146,7 +146,7 @@ def _collect_names(definition: Any, list_used: Callable[[CodeType], Iterable[str
 
 
 def _is_guarded(path: str, name: str) -> bool:
-    """Return whether a script defines or assigns the name only under its main guard."""
+    """Return whether the main guard defines or assigns a name that the rest does not define."""
     with suppress(OSError, SyntaxError, ValueError), open(path, "rb") as file:  # noqa: PTH123
         source = file.read()
         if name.encode() not in re.findall(rb"(?m)^(?:def|class) (\w+)", source):
@@ -165,8 +165,8 @@ def _parse_guarded_definitions(source: bytes) -> set[str]:
         node, names = waiting.pop()
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             names.add(node.name)
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):  # as of a namedtuple
-            names.add(node.id)
+        elif names is guarded and isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            names.add(node.id)  # as of a namedtuple
         elif isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'":
             waiting += [(one, guarded) for one in node.body] + [(one, names) for one in node.orelse]
         else:

@@ -185,3 +185,16 @@ if __name__ == "__main__":
 """)
     ended = run(f"import runpy; runpy.run_path({str(script)!r}, None, '__main__')")
     assert ended.stdout == "[Row(x=1)]\n", ended.stderr
+
+
+def test_spawned_worker_gets_a_guarded_function_whose_name_was_a_variable(tmp_path):
+    (script := tmp_path / "program.py").write_text("""
+import dsm_native.mp as mp
+names = [f for f in "ab"]
+if __name__ == "__main__":
+    def f(x): return x + 1
+    with mp.get_context("spawn").Pool(1) as pool:
+        print(pool.map(f, [1]))
+""")
+    ended = run(f"import runpy; runpy.run_path({str(script)!r}, None, '__main__')")
+    assert ended.stdout == "[2]\n", ended.stderr
