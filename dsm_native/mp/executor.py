@@ -430,7 +430,8 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
                 one for items in iterables for one in self._packer.find_common(_sample(items))
             ]
             is_lazy = any(type(items) not in (list, tuple, range, repeat) for items in iterables)
-            packed = self._packer.pack_map(fn, [] if is_lazy and bound else common, is_lazy=is_lazy)
+            inputs = None if is_lazy else iterables
+            packed = self._packer.pack_map(fn, inputs, [] if is_lazy and bound else common)
             function = _ChunkFunction(fn, packed, bound > 0)
             if bound:
                 submissions = map(partial(self.submit, function), chunks)

@@ -93,7 +93,7 @@ class Packer:
 
     def _may_pass_new_definition(self, args: Any, kwargs: Any) -> bool:
         is_plain = not kwargs and type(args) is tuple and _SCALARS.issuperset(map(type, args))
-        return not is_plain and self.script.is_changed_notebook()
+        return not is_plain and self.script.lacks_part((args, kwargs))
 
     def dump_refused(self, request: tuple[Any, ...]) -> Any:
         """Encode a request in which standard pickle has found an object without a name."""
@@ -101,17 +101,17 @@ class Packer:
         return parcel.dump(request)
 
     def pack_map(
-        self, function: Any, repeated: list[Any], *, is_lazy: bool, raises: bool = False
+        self, function: Any, items: Any, repeated: list[Any], *, raises: bool = False
     ) -> Any:
         """Return the function for the requests of a map.
 
         Args:
             function: The map's callable.
+            items: Its input, or None if that may change an object after it has yielded it.
             repeated: The objects that its items repeat.
-            is_lazy: Whether the input may change an object after it has yielded it.
             raises: Whether to raise any error of pickling, instead of leaving it to the calls.
         """
-        is_changed = self.script.is_changed_notebook()
+        is_lazy, is_changed = items is None, self.script.lacks_part(items)
         if not (repeated or is_changed) and self._is_named(function) or is_customized():
             return function
         reducer = self._create_reducer()
@@ -137,10 +137,10 @@ class Packer:
         sample = _take_sample(items)
         count, sightings = find_repeated(sample or ())
         is_plain = not sightings and sample is not None and self._is_named(function)
-        if is_plain and not (sample and self.script.is_changed_notebook()):
+        if is_plain and not (sample and self.script.lacks_part(items)):
             return function, lambda: INDEPENDENT
         common = [one.value for one in sightings if _is_common(one, count)]
-        packed = self.pack_map(function, common, is_lazy=sample is None, raises=raises)
+        packed = self.pack_map(function, None if sample is None else items, common, raises=raises)
 
         def classify() -> int:
             if sample is None or (packed is function and is_customized() and sightings):

@@ -235,7 +235,7 @@ class Pool(standard.Pool, Diagnosis):
             raise ValueError(f"Chunksize must be 1+, not {chunksize}")
         bound, is_ordered = check_buffersize(buffersize), kind is _IMapIterator
         is_lazy = type(iterable) not in (list, tuple, range)
-        func = self._packer.pack_map(func, [], is_lazy=is_lazy, raises=returns_errors)
+        func = self._packer.pack_map(func, None if is_lazy else iterable, [], raises=returns_errors)
         outcomes: Any = kind(self, func, iterable, chunksize, is_ordered, bound, returns_errors)
         if bound or progress is not None:
             with ExitStack() as stack:

@@ -14,6 +14,8 @@ from functools import cache, lru_cache
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
+from dsm_native._native.tasks.call_queue import list_changed, list_definitions
+
 MAIN = ("__main__", "__mp_main__")
 CachedFunction: type = type(cache(int))
 _HEAP_TYPE = 1 << 9
@@ -107,15 +109,17 @@ class WorkerScript:
 
     def has_new_definition(self) -> bool:
         """Return whether the workers lack the current version of any function or class."""
-        inherited, members = self._inherited, self._namespace.copy().items()
-        changed = (
-            name for name, one in members if callable(one) and one is not inherited.get(name)
-        )
-        return any(map(self._is_new, changed))
+        return any(map(self._is_new, list_changed(self._namespace, self._inherited)))
 
     def is_changed_notebook(self) -> bool:
         """Return whether even the items of a named function may need definitions by value."""
         return self._path is None and self.has_new_definition()
+
+    def lacks_part(self, items: Any) -> bool:
+        """Return whether the items of a notebook, or unknown ones for None, must go by value."""
+        if not self.is_changed_notebook():
+            return False
+        return items is None or any(map(self.lacks, list_definitions(items)))
 
     def _is_new(self, name: str) -> bool:
         value = self._namespace.get(name)

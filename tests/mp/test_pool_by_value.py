@@ -198,3 +198,25 @@ if __name__ == "__main__":
 """)
     ended = run(f"import runpy; runpy.run_path({str(script)!r}, None, '__main__')")
     assert ended.stdout == "[2]\n", ended.stderr
+
+
+def test_notebook_sends_only_items_with_a_redefined_part_by_value():
+    ended = run("""
+import numpy as np, dsm_native.mp as mp
+class Kept: pass
+class Model: version = 1
+def read(items): return getattr(items[0]["one"], "version", 0)
+def measure(pool, items):
+    before = pool.report().bytes_sent
+    assert pool.apply(read, [items]) == pool.map(read, [items])[0] == next(pool.imap(read, [items]))
+    return pool.report().bytes_sent - before
+with mp.get_context("fork").Pool(1) as pool:
+    kept = [{"one": Kept()}]
+    kept.append(kept)
+    size = measure(pool, kept)
+    class Model: version = 2
+    print(measure(pool, kept) - size)
+    for items in [{"one": Model}], np.array([{"one": Model()}]):
+        print(pool.apply(read, [items]), *pool.map(read, [items]), *pool.imap(read, [items]))
+""")
+    assert ended.stdout.split() == ["0"] + ["2"] * 6, ended.stderr

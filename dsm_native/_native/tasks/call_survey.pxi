@@ -4,6 +4,7 @@ from cpython.object cimport Py_TPFLAGS_HEAPTYPE, PyTypeObject
 from cpython.type cimport PyType_Check
 from libc.string cimport strncmp
 
+import functools
 from gc import get_referents
 from types import ModuleType
 
@@ -48,6 +49,40 @@ cdef list add_call_definitions(list found, set named, function, args, kwargs, in
 def list_unchecked(set named not None, function, args=None, kwargs=None):
     """Return the callable and the functions among its arguments, without the `named`, or None."""
     return add_call_definitions(None, named, function, args, kwargs, DEPTH_MAX)
+
+
+cdef object CachedFunction = type(functools.cache(int))
+
+
+cdef inline bint is_definition(object value) noexcept:
+    return type(value) is FunctionType or type(value) is CachedFunction or PyType_Check(value)
+
+
+def list_changed(dict namespace not None, dict earlier not None):
+    """Return the names of the functions and classes that an earlier namespace does not have."""
+    with cython.critical_section(namespace):
+        return [name for name, value in namespace.items()
+                if is_definition(value) and value is not earlier.get(name)]
+
+
+def list_definitions(root):
+    """Return the functions and classes within a value, including the classes of its objects."""
+    cdef list waiting = [root]
+    cdef dict seen = {}, definitions = {}  # by address
+    ndarray = getattr(modules.get("numpy"), "ndarray", ())
+    while waiting:
+        value = waiting.pop()
+        kind = type(value)
+        if kind is int or kind is str or kind is float or kind is ModuleType or value is None:
+            continue
+        if is_definition(value):
+            definitions[<size_t><void *>value] = value
+        elif seen.get(address := <size_t><void *>value) is None:
+            seen[address] = value
+            waiting += get_referents(value)  # these include a class that is written in Python
+            if isinstance(value, ndarray) and value.dtype.hasobject:
+                waiting += ndarray.ravel(value).tolist()
+    return list(definitions.values())
 
 
 cdef inline bint is_small_constant(object kind) noexcept:
