@@ -22,7 +22,7 @@ from dsm_native.mp.script import WorkerScript
 
 if TYPE_CHECKING:
     from dsm_native.mp.by_value import Reducer
-    from dsm_native.mp.parcels import ItemKind, Parcel, ParcelFiles
+    from dsm_native.mp.parcels import Parcel, ParcelFiles
 
 COMMON_SHARE = 3  # each chunk unpickles a parcel, so its objects must be in this part of the items
 ARRAY_SHARE = 16  # likewise for a large array, which costs no time unless it is read
@@ -87,9 +87,7 @@ class Packer:
         if not (missing or self._may_pass_new_definition(args, kwargs)) or is_customized():
             return function
         passed = [one for one in missing if one is not function]
-        parcel = self._create_parcel(function, passed)
-        is_related = passed or parcel.overlaps((args, kwargs))  # many waiting memos would be large
-        return self._seal(parcel, "fixed" if is_related else "unrelated")
+        return self._seal(self._create_parcel(function, passed)).bind(args, kwargs)
 
     def _may_pass_new_definition(self, args: Any, kwargs: Any) -> bool:
         is_plain = not kwargs and type(args) is tuple and _SCALARS.issuperset(map(type, args))
@@ -97,7 +95,7 @@ class Packer:
 
     def dump_refused(self, request: tuple[Any, ...]) -> Any:
         """Encode a request in which standard pickle has found an object without a name."""
-        parcel = self._seal(self._create_parcel(request[1], []), "fixed")
+        parcel = self._seal(self._create_parcel(request[1], []))
         return parcel.dump(request)
 
     def pack_map(
@@ -125,7 +123,7 @@ class Packer:
             return function
         is_needed = is_changed or reducer.has_sent or parcel.is_large or parcel.is_single_use
         if is_needed or not (is_lazy or _is_cheap(parcel)):
-            return self._seal(parcel, "lazy" if is_lazy and not repeated else "fixed")
+            return self._seal(parcel, is_lazy=is_lazy and not repeated)
         return function
 
     def plan_map(self, function: Any, items: Any, *, raises: bool) -> tuple[Any, Callable[[], int]]:
@@ -184,11 +182,11 @@ class Packer:
         except Exception:
             return False
 
-    def _seal(self, parcel: Parcel, items: ItemKind) -> Parcel:
+    def _seal(self, parcel: Parcel, *, is_lazy: bool = False) -> Parcel:
         assert self._files is not None
         script, has_sent = self.script, parcel.reducer.has_sent
         reduces_items = script.has_new_definition() if has_sent else script.is_changed_notebook()
-        return parcel.seal(self._files, items, reduces_items=reduces_items)
+        return parcel.seal(self._files, is_lazy=is_lazy, reduces_items=reduces_items)
 
 
 def _take_sample(items: Any) -> Any:

@@ -20,12 +20,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
-from typing import Any, Literal
+from typing import Any
 
 from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.huge_pages import SharedMapping
 from dsm_native._native.tasks.call_queue import (
+    CALL,
     PARCEL,
     BaseParcel,
     decode,
@@ -48,8 +49,6 @@ HEAD_STREAM_BYTES = 4 << 10  # a shorter stream stays out of the file
 _ALIGNMENT, _BLOCK_BYTES = 64, 1 << 20
 _ATOMS = frozenset({int, float, str, bytes, bool, type(None)})
 _Encoded = tuple[Any, Any, int]  # the results of `dump_call`
-# Items may refer to the parcel's objects as they were pickled, or as they are later, or to none.
-ItemKind = Literal["fixed", "lazy", "unrelated"]
 
 
 def _list_offsets(sizes: list[int]) -> list[int]:
@@ -219,33 +218,23 @@ class Parcel(BaseParcel):
         self.is_single_use = is_single_use(self._parts[0])
         self._uses, self._reduces_items = iter([True]), False
         self._objects: dict[int, tuple[int, Any]] | None = None  # a readable copy of the memo
+        self._bound: tuple[bool, _Encoded, bool] | None = None
 
     def list_types(self) -> set[type]:
         """Return the types of the objects in the pickle."""
         return {type(value) for _, value in self._memo.copy().values()}
 
-    def overlaps(self, value: Any) -> bool:
-        """Return whether the pickle has a mutable object that is also within the value.
-
-        Objects of numpy and pandas do not count, because each row of a frame shares its index.
-        """
-        parts = {id(one): one for one in list_within(value, object) if type(one) is not tuple}
-        if not parts:
-            return False
-        self._objects = self._objects or self._memo.copy()
-        shared = [parts[key] for key in parts.keys() & self._objects.keys()]
-        return any(is_mutable(one, _is_of_numpy_or_pandas) for one in shared)
-
-    def seal(self, files: ParcelFiles, items: ItemKind, *, reduces_items: bool) -> Parcel:
+    def seal(self, files: ParcelFiles, *, is_lazy: bool, reduces_items: bool) -> Parcel:
         """Copy the buffers, which still belong to the program's objects, and return the parcel.
 
         Args:
             files: Stores a large parcel.
-            items: How the items relate to the parcel.
+            is_lazy: Whether the parcel's objects may change before an item refers to them.
             reduces_items: Whether the items may have definitions that the workers lack by name.
         """
-        self._files, self._items, self._reduces_items = files, items, reduces_items
-        self._memo, self._objects = None if items == "unrelated" else self._memo, None
+        self._files, self._is_lazy, self._reduces_items = files, is_lazy, reduces_items
+        if is_lazy and not self._has_state():
+            self._memo = None
         stream, *buffers = self._parts
         in_head = self.is_single_use or len(stream) < HEAD_STREAM_BYTES
         if self.is_large:
@@ -254,17 +243,29 @@ class Parcel(BaseParcel):
         self._parts = [] if self._file else [bytearray(one) for one in buffers]
         return self
 
+    def bind(self, args: Any, kwargs: Any) -> Parcel:
+        """Prepare the parcel for a single call, and return it.
+
+        The memo is several times the size of the stream, so a waiting call retains no large one.
+        """
+        if not self._has_state():
+            self._memo = None
+        elif self.stream_bytes >= HEAD_STREAM_BYTES and not self.is_single_use:
+            self._bound, self._memo = self._dump_items((CALL, args, kwargs or None)), None
+        return self
+
     def dump(self, request: tuple[Any, ...]) -> _Encoded:
         """Return the results of `dump_call` for a request whose function is this parcel."""
         mode, _, args, kwargs = request
         is_used = self.is_single_use and not next(self._uses, False)
-        if is_used or (self._items == "lazy" and self.overlaps(args)):
+        if is_used or (self._is_lazy and self._overlaps(args)):
             parcel = Parcel(self.function, self._repeated, self.reducer)
             parcel.is_declined = self.is_declined
             parcel.is_large &= is_used  # unlike files, messages count against the bytes sent ahead
-            parcel.seal(self._files, "fixed", reduces_items=self._reduces_items)
+            parcel.seal(self._files, is_lazy=False, reduces_items=self._reduces_items)
             return parcel.dump(request)
-        form, (message, held, held_bytes), is_by_value = self._dump_items((mode, args, kwargs))
+        items = self._bound or self._dump_items((mode, args, kwargs))
+        form, (message, held, held_bytes), is_by_value = items
         stream, *buffers = [message] if type(message) is bytes else message
         file, copied = self._file, self._parts
         if file is not None and self.is_declined:
@@ -274,12 +275,26 @@ class Parcel(BaseParcel):
         head = pickle.dumps((PARCEL, load_call, (*parcel_form, form, stream, is_by_value), None))
         return [head, *copied, *buffers] if copied or buffers else head, (self, held), held_bytes
 
+    def _has_state(self) -> bool:
+        return bool(self._repeated) or is_mutable((self.function, *self.reducer.carried.values()))
+
+    def _overlaps(self, items: Any) -> bool:
+        """Return whether the pickle has a mutable object that is also within the items.
+
+        Objects of numpy and pandas do not count, because each row of a frame shares its index.
+        """
+        if self._memo is None or not (parts := list_within(items, object)):
+            return False
+        objects = self._objects = self._objects or self._memo.copy()
+        shared = [one for one in parts if id(one) in objects and type(one) is not tuple]
+        return any(is_mutable(one, _is_of_numpy_or_pandas) for one in shared)
+
     def _dump_items(self, call: tuple[Any, ...]) -> tuple[bool, _Encoded, bool]:
         """Return whether the pickle continues the parcel's, that pickle, and if any is by value."""
         _, args, kwargs = call
         has_keywords = kwargs and type(kwargs) is not int  # which is the chunk size of a bundle
         is_plain = not has_keywords and type(args) is tuple and _ATOMS.issuperset(map(type, args))
-        memo = self._memo if self._items == "fixed" else None
+        memo = None if self._is_lazy else self._memo
         if is_plain or (memo is None and not self._reduces_items):
             with suppress(pickle.PicklingError, AttributeError):  # an item has no name
                 return False, dump_call(call), self.reducer.has_sent

@@ -4,6 +4,8 @@ import gc
 import itertools
 import operator
 import os
+import time
+import tracemalloc
 from functools import partial
 from pathlib import Path
 
@@ -11,7 +13,7 @@ import numpy as np
 import pool_calls as calls
 import pytest
 import troubled_calls as troubled
-from processes import eventually
+from processes import TIMEOUT_S, eventually
 
 from dsm_native import mp
 
@@ -94,6 +96,20 @@ def test_item_is_found_among_the_objects_of_the_callable(pool, style, is_closure
     models = [Model(SIZE) for _ in range(3)]
     find = (lambda model: models.index(model)) if is_closure else partial(list.index, models)
     assert list(SUBMISSIONS[style](pool, find, models)) == [0, 1, 2]
+
+
+def test_waiting_calls_retain_no_index_of_their_callables_objects(pool):
+    rows = [[number] for number in range(30_000)]
+    find = lambda row: rows[row[0]] is row  # noqa: E731
+    assert pool.apply(find, [rows[0]])
+    for _ in pool._pool:
+        pool.apply_async(time.sleep, [TIMEOUT_S])
+    tracemalloc.start()
+    try:
+        results = [pool.apply_async(find, [row]) for row in rows[:10]]
+        assert tracemalloc.get_traced_memory()[0] < len(results) * len(rows) * 8
+    finally:
+        tracemalloc.stop()
 
 
 def test_generator_may_change_an_object_of_the_callable(pool):
