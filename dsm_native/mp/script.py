@@ -14,17 +14,11 @@ from functools import cache, lru_cache
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
-from dsm_native._native.tasks.call_queue import list_changed, list_definitions
+from dsm_native._native.tasks.call_queue import is_definition, list_changed, list_definitions
 
 MAIN = ("__main__", "__mp_main__")
 CachedFunction: type = type(cache(int))
 _HEAP_TYPE = 1 << 9
-
-
-def is_definition(value: Any) -> bool:
-    """Return whether the value is a function or class, which pickle sends by name."""
-    kind = type(value)
-    return kind is FunctionType or kind is CachedFunction or issubclass(kind, type)
 
 
 def list_names(code: CodeType) -> set[str]:

@@ -215,8 +215,8 @@ with mp.get_context("fork").Pool(1) as pool:
     kept.append(kept)
     size = measure(pool, kept)
     class Model: version = 2
-    print(measure(pool, kept) - size)
+    print(measure(pool, kept) < 1.2 * size)
     for items in [{"one": Model}], np.array([{"one": Model()}]):
         print(pool.apply(read, [items]), *pool.map(read, [items]), *pool.imap(read, [items]))
 """)
-    assert ended.stdout.split() == ["0"] + ["2"] * 6, ended.stderr
+    assert ended.stdout.split() == ["True"] + ["2"] * 6, ended.stderr

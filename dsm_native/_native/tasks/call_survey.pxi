@@ -54,7 +54,8 @@ def list_unchecked(set named not None, function, args=None, kwargs=None):
 cdef object CachedFunction = type(functools.cache(int))
 
 
-cdef inline bint is_definition(object value) noexcept:
+cpdef bint is_definition(object value) noexcept:
+    """Return whether the value is a function or class, which pickle sends by name."""
     return type(value) is FunctionType or type(value) is CachedFunction or PyType_Check(value)
 
 
