@@ -251,7 +251,9 @@ class Parcel(BaseParcel):
         if not self._has_state():
             self._memo = None
         elif self.stream_bytes >= HEAD_STREAM_BYTES and not self.is_single_use:
-            self._bound, self._memo = self._dump_items((CALL, args, kwargs or None)), None
+            with suppress(pickle.PicklingError, AttributeError, TypeError, RuntimeError):
+                self._bound = self._dump_items((CALL, args, kwargs or None))
+                self._memo = None  # after an error, `dump` raises it again as the call's outcome
         return self
 
     def dump(self, request: tuple[Any, ...]) -> _Encoded:

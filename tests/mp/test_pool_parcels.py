@@ -102,6 +102,9 @@ def test_waiting_calls_retain_no_index_of_their_callables_objects(pool):
     rows = [[number] for number in range(30_000)]
     find = lambda row: rows[row[0]] is row  # noqa: E731
     assert pool.apply(find, [rows[0]])
+    refused = pool.apply_async(find, [memoryview(b"")])
+    with pytest.raises(TypeError, match="pickle"):
+        refused.get()
     for _ in pool._pool:
         pool.apply_async(time.sleep, [TIMEOUT_S])
     tracemalloc.start()
