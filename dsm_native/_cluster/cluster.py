@@ -414,8 +414,9 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
     def close(self) -> None:
         """Detach from the cluster. In the owner, also stop the nodes and remove the segments.
 
-        The call first waits for this process's tasks, except for detached ones and those whose
-        `result` has timed out. Ctrl-C cancels them, as does an exception in a `with` block.
+        The call first waits for this process's tasks and calls of actors, except for detached tasks
+        and those whose `result` has timed out. Ctrl-C cancels them, as does an exception in a
+        `with` block.
 
         Views stay valid, and all other calls raise `ClosedError` afterwards. Closing twice is
         harmless. A task cannot close its node's own cluster, because all tasks share it. If

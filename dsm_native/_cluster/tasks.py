@@ -7,12 +7,14 @@ submitter per pair of settings, which lives as long as the cluster handle.
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from operator import length_hint
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard, TypeVar, overload
 
 from dsm_native._base import ending
+from dsm_native._base.normal_exit import is_exit_normal
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_flag, check_seconds
@@ -315,13 +317,15 @@ class Tasks(Data):
             errors.append(error)
 
     def _finish_tasks(self, is_exit: bool = False) -> None:
-        """Wait for this process's tasks. A worker does not, because its own node may have them."""
-        scheduler = self._scheduler
-        if scheduler is not None and attached.own() is None:
-            from dsm_native._tasks.scheduling.finishing import finish_tasks, is_exit_normal
+        """Wait for tasks and calls of actors. A worker does not, because they may need it."""
+        if attached.own() is not None or (is_exit and not is_exit_normal()):
+            return
+        if (scheduler := self._scheduler) is not None:
+            from dsm_native._tasks.scheduling.finishing import finish_tasks
 
-            if not is_exit or is_exit_normal():
-                finish_tasks(scheduler)
+            finish_tasks(scheduler)
+        if actors := sys.modules.get("dsm_native._tasks.residents.actor_finishing"):
+            actors.finish_actor_calls(self._handle)
 
     def _shared_submitter(self, retries: Count, task_timeout: Duration | None) -> Submitter:
         if type(retries) is int and task_timeout is None and not attached.closing_last:

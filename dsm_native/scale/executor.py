@@ -20,6 +20,7 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
 from dsm_native._base.log import warn
+from dsm_native._base.normal_exit import is_exit_normal
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.progress import Bar
@@ -33,7 +34,6 @@ from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.scheduling.broadcasts import Broadcasts
 from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
-from dsm_native._tasks.scheduling.finishing import is_exit_normal
 from dsm_native._tasks.scheduling.maps import rows_of
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.global_generators import note_initializer

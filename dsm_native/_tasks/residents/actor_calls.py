@@ -32,6 +32,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive
+from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.nodes.status import ExitWatch, identify_process
 from dsm_native._tasks.residents import actor_records, messages, registry
@@ -68,6 +69,7 @@ class ActorFuture(ResidentFuture[Result]):
     """The `concurrent.futures.Future` of one call of an actor's method."""
 
     _number = 0  # 0 until the call is sent
+    _has_timed_out = False  # whether a wait has timed out, so that no exit waits
 
     def __init__(self, link: Link, method: str) -> None:
         super().__init__(link.caller.callbacks)
@@ -118,7 +120,11 @@ class ActorFuture(ResidentFuture[Result]):
         if not green():
             self._link.caller.receive(self, deadline)
         if self._state == "PENDING":
-            super()._await_until(deadline)
+            try:
+                super()._await_until(deadline)
+            except TimeoutError:
+                self._has_timed_out = True
+                raise
 
     def running(self) -> bool:
         """Return whether the actor has started the call and not finished it."""
@@ -201,6 +207,16 @@ class Link:
     def has_calls(self) -> bool:
         """Whether any call is held or unanswered."""
         return bool(self._held or self.sent)
+
+    def await_calls(self) -> None:
+        """Wait for the present calls, unless they are behind one whose `result` has timed out."""
+        with self._lock:
+            held = self._held.copy()
+            calls = [*self.sent.copy(), *(future for future, _, _ in held)]
+        inputs = [source for _, sources, _ in held for source in sources]
+        if all(one.done() for one in (*calls, *inputs) if getattr(one, "_has_timed_out", False)):
+            for future in calls:
+                future._await(None)
 
     def _send(self, future: ActorFuture[Any], body: messages.Body) -> None:
         self._number = future._number = self._number + 1
@@ -399,6 +415,7 @@ class Caller:
         self._arrived: deque[Any] = deque()
         self._check_at = 0.0
         self._watched: _queue.SimpleQueue[ActorFuture[Any]] = _queue.SimpleQueue()
+        _all_callers.get().add(self)
         Thread(self._collect, name="dsm actor replies", ends=True).start()
 
     def _check_process(self) -> None:
@@ -506,5 +523,11 @@ def link_to(handle: Handle, key: str, actor_id: str, title: str) -> Link:
         return link
 
 
+def list_callers() -> list[Caller]:
+    """Return this process's callers, also those whose `Cluster` the program has dropped."""
+    return list(_all_callers.get())
+
+
 _callers = PerHandle(Caller)
+_all_callers: PerProcess[WeakSet[Caller]] = PerProcess(WeakSet)
 _linking = PerProcess(_thread.RLock)

@@ -17,7 +17,13 @@ from dsm_native._store.regions.hidden import cached_region
 from dsm_native._stored import stably_named
 from dsm_native._tasks.nodes.preparation import current_environment
 from dsm_native._tasks.nodes.relay import start_relay
-from dsm_native._tasks.residents import actor_records, actor_updates, exits, registry
+from dsm_native._tasks.residents import (
+    actor_finishing,  # noqa: F401 - it has an exit handler
+    actor_records,
+    actor_updates,
+    exits,
+    registry,
+)
 from dsm_native._tasks.residents.actor_calls import ActorFuture, link_to
 from dsm_native._tasks.residents.actor_code import Definitions, describe_definitions, digest_call
 from dsm_native._tasks.residents.actor_records import CONSTRUCTORS, NAMED, UNNAMED

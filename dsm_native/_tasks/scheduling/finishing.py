@@ -8,17 +8,14 @@ nothing waits, and the tasks end with their scheduler.
 
 from __future__ import annotations
 
-import os
-import sys
 from typing import Any
 
+from dsm_native._base.normal_exit import is_exit_normal, waiting_at_exit
 from dsm_native._native import upstream
 from dsm_native._store import attached
 from dsm_native._tasks.scheduling.scheduler import Scheduler, unfinished
 from dsm_native._tasks.scheduling.submitter import Submitter, executors
 from dsm_native.exceptions import ClosedError
-
-_interrupted: set[int] = set()  # the pid of this process, once Ctrl-C has ended a wait at its exit
 
 
 def finish_tasks(scheduler: Scheduler) -> None:
@@ -70,13 +67,6 @@ def _wait_for(scheduler: Scheduler, futures: list[Any], maps: list[Any]) -> None
         submitter.callbacks.wait()
 
 
-def is_exit_normal() -> bool:
-    """Return False if this process exits because of an exception or Ctrl-C."""
-    is_interactive = hasattr(sys, "ps1") or sys.flags.inspect  # the session has survived its errors
-    has_failed = not is_interactive and getattr(sys, "last_value", None) is not None
-    return not has_failed and os.getpid() not in _interrupted
-
-
 def _finish_before_exit() -> None:
     """Wait while the program's threads, temporary files and log handlers still exist."""
     submitters = list(executors.get())
@@ -85,14 +75,11 @@ def _finish_before_exit() -> None:
     if not is_exit_normal():
         return
     clusters: list[Any] = attached.clusters()
-    try:
+    with waiting_at_exit():
         for cluster in clusters:
             cluster._finish_tasks()
         for scheduler in unfinished | {submitter.scheduler for submitter in submitters}:
             finish_tasks(scheduler)
-    except KeyboardInterrupt:
-        _interrupted.add(os.getpid())
-        raise
 
 
 upstream.call_before_threads_are_joined(_finish_before_exit)

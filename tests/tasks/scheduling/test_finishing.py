@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 
 import pytest
-from processes import run
+from processes import eventually, run
+
+import dsm_native as dsm
+from dsm_native._tools.cli import service
 
 PROGRAM = """
 import atexit, gc, os, pathlib, signal, sys, threading, time
@@ -82,3 +85,69 @@ def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
 def test_other_endings_do_not_wait(name, tmp_path, ending):
     run(PROGRAM + ending, name, str(tmp_path))
     assert not os.listdir(tmp_path)
+
+
+ACTOR = """
+class Saver:
+    save, sleep = staticmethod(save), staticmethod(time.sleep)
+    def crash(self): os._exit(1)
+    def interrupt(self, pid): interrupt_submitter(pid)
+def queue_saves(actor):
+    return [actor.save(number) for number in range(5)]
+def give_up(future):
+    try: future.result(0.01)
+    except TimeoutError: pass
+"""
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "queue_saves(cluster.actor(Saver))",
+        "queue_saves(cluster.actor(Saver, name='saver')); cluster.close(); os._exit(0)",
+        "with dsm.Cluster(1) as owned: queue_saves(owned.actor(Saver, name='saver'))",
+        "queue_saves(dsm.Cluster(1).actor(Saver)); gc.collect()",
+        "atexit.register(queue_saves, cluster.actor(Saver))",
+        "one = cluster.actor(Saver); [one.save(cluster.submit(abs, n)) for n in range(5)]",
+        "cluster.actor(Saver).sleep(0.1).add_done_callback(lambda _: [*map(save, range(5))])",
+        "one = cluster.actor(Saver, restart=True); one.crash(); queue_saves(one)",
+        "give_up(cluster.actor(Saver).sleep(600)); queue_saves(cluster.actor(Saver))",
+    ],
+)
+def test_normal_ending_finishes_the_calls_of_actors(name, tmp_path, ending):
+    done = run(PROGRAM + ACTOR + ending, name, str(tmp_path))
+    assert (done.returncode, len(os.listdir(tmp_path))) == (0, 5)
+    assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "one.sleep(600); queue_saves(one); 1 / 0",
+        "one.sleep(600); queue_saves(one); cluster.stop_actor(one)",
+        "give_up(one.sleep(600)); queue_saves(one)",
+        "give_up(task := cluster.submit(time.sleep, 600)); one.save(task)",
+        "one.interrupt(os.getpid()); queue_saves(one)",
+    ],
+)
+def test_other_endings_do_not_wait_for_an_actor(name, tmp_path, ending):
+    run(f"{PROGRAM}{ACTOR}one = cluster.actor(Saver)\n{ending}", name, str(tmp_path))
+    assert not os.listdir(tmp_path)
+
+
+def test_exit_leaves_its_call_to_a_named_actor_that_stays(name, tmp_path):
+    ending = """
+class Copier:
+    def copy(self, folder):
+        dsm.current().queue("go").get()
+        pathlib.Path(folder, "done").touch()
+cluster.actor(Copier, name="copier").copy(sys.argv[2])
+"""
+    try:
+        done = run(PROGRAM.replace("linger=0", "linger=None") + ending, name, str(tmp_path))
+        assert (done.returncode, os.listdir(tmp_path)) == (0, [])
+        with dsm.attach(name) as cluster:
+            cluster.queue("go").put(1)
+            eventually(lambda: os.listdir(tmp_path), "the queued call to finish")
+    finally:
+        service.stop(name)
