@@ -142,7 +142,8 @@ class SentFunctions:
         digest = [(len(part), checksum(part)) for part in parts]
         earlier, parcel = self._large.pop(slot, (digest, None))
         if earlier == digest or is_mapped or size >= INLINE_BYTES_MAX:
-            parcel = needs.add_parcel(parts, parcel if earlier == digest else None)
+            is_reusable = earlier == digest and parcel is not None and parcel.is_published()
+            parcel = needs.add_parcel(parts, parcel if is_reusable else None)
             data: bytes | str = parcel.key
         else:  # it may change before each call, and a message is then faster
             parcel, data = None, pickle.dumps(Deferred(decode, join_parts(parts)), 5)

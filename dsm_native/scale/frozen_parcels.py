@@ -14,7 +14,6 @@ import weakref
 from functools import partial
 from typing import Any
 
-from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import View, load_frozen, locate_view
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
@@ -22,7 +21,6 @@ from dsm_native.scale.parcels import Parcel, load_shared, retain_with_parcel
 
 COPIED_BYTES_MAX = 1 << 20  # of a container in its first call. A parcel takes about as long.
 RETAINED_MIN, RETAINED_MAX, RETAINED_BYTES_MAX = 8, 64, 1 << 29
-CHECK_S = 1.0  # between two checks that the scheduler still has a parcel
 
 
 class _Entry:
@@ -31,14 +29,6 @@ class _Entry:
     def __init__(self, watch: object, size: int, names: list[str]) -> None:
         self.watch, self.size, self.names = watch, size, names
         self.parcel: Parcel | None = None
-        self.checked_at = time.monotonic()
-
-    def is_published(self, engine: Engine) -> bool:
-        if self.parcel is not None and time.monotonic() > self.checked_at + CHECK_S:
-            if not engine.board.has(self.parcel.key):
-                self.parcel = None
-            self.checked_at = time.monotonic()
-        return self.parcel is not None
 
 
 class _Entries:
@@ -67,7 +57,7 @@ def reduce_frozen(engine: Engine, view: View, needs: Any) -> Any:
     entries = _entries.get(engine) or _entries.setdefault(engine, _Entries())
     table, key = entries.table, (id(image.memory), *place)
     with entries.lock:
-        if (entry := table.pop(key, None)) is not None and entry.is_published(engine):
+        if (entry := table.pop(key, None)) and entry.parcel and entry.parcel.is_published():
             table[key] = entry
         else:
             reduction = view.__reduce_ex__(5)

@@ -45,6 +45,7 @@ from dsm_native.scale.messages import Stored
 from dsm_native.scale.sources import PIECE_BYTES, Pieces, Source
 
 FILE_PREFIX = "dsm-parcel-"
+CHECK_S = 1.0  # between two checks that the scheduler still has a parcel
 EXIT_S = 1.0  # the longest wait for withdrawals at exit
 LINGER_S = 1.0  # from a client's last withdrawal to the end of its thread
 
@@ -67,6 +68,15 @@ class Parcel:
         finalizer.atexit, self.withdraw = False, finalizer
         self.unreported_bytes = sum(map(len, parts))
         self.source = engine.publish(self.key, Pieces(cut_pieces(parts, PIECE_BYTES)))
+        self._board, self._checked_at = board, time.monotonic()
+
+    def is_published(self) -> bool:
+        """Return False if the scheduler has dropped the value, as after a lost connection."""
+        if time.monotonic() >= self._checked_at + CHECK_S:
+            if not self._board.has(self.key):
+                return False
+            self._checked_at = time.monotonic()
+        return True
 
     def __reduce__(self) -> NoReturn:
         raise UsageError(

@@ -6,7 +6,7 @@ import pytest
 from processes import TIMEOUT_S, eventually
 
 from dsm_native import UsageError
-from dsm_native.scale import HostsExecutor
+from dsm_native.scale import HostsExecutor, parcels
 
 
 def test_finished_calls_leave_the_scheduler_while_the_program_has_their_futures(hosts):
@@ -59,3 +59,16 @@ def test_executor_continues_after_the_scheduler_has_lost_its_handlers(hosts):
         assert pool.submit(abs, pool.broadcast(-1)).result() == 1
         hosts.client.run_on_scheduler(restart)
         assert pool.submit(abs, pool.broadcast(-2)).result() == 2
+
+
+def test_large_function_is_sent_again_after_the_scheduler_has_dropped_it(hosts, monkeypatch):
+    def measure(data=bytes(100_000)):
+        return len(data)
+
+    monkeypatch.setattr(parcels, "CHECK_S", 0)
+    with HostsExecutor(hosts.client, linger=0, nodes=1) as pool:
+        first, second = (pool.at(host=name) for name in pool._engine.hosts())
+        assert first.submit(measure).result() == 100_000
+        for _, parcel in pool._functions._large.values():
+            pool._engine.board.delete(parcel.key)  # as when the scheduler has lost the client
+        assert second.submit(measure).result() == 100_000
