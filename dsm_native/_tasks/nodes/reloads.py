@@ -28,11 +28,12 @@ def find_autoreloading_shell() -> Any:
 
 
 def _list_specs() -> dict[str, Any]:
-    modules = sys.modules.copy().items()
+    """Omit the modules without a spec, such as a test's stubs, because no import has run them."""
     return {
-        name: object.__getattribute__(one, "__dict__").get("__spec__")  # loads no lazy module
-        for name, one in modules
+        name: spec
+        for name, one in sys.modules.copy().items()
         if issubclass(type(one), ModuleType)
+        and (spec := object.__getattribute__(one, "__dict__").get("__spec__"))  # loads no lazy one
     }
 
 

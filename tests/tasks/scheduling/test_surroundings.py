@@ -221,6 +221,17 @@ def test_reloaded_module_reads_its_settings_again_on_each_node(write_module, mon
         assert (read(0), read(1)[0]) == (first, 3)
 
 
+def test_stub_in_place_of_a_module_restarts_no_node(single, write_module):
+    features = importlib.import_module(write_module(2))
+    assert single.map(features.scale, [1]) == [2]
+    pid = single.submit(os.getpid).result()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, features.__name__, type(features)(features.__name__))
+        patch.setitem(sys.modules, "later_import", type(features)("later_import"))
+        assert single.map(lambda _: os.getpid(), [0]) == [pid]
+    assert single.map(lambda _: os.getpid(), [0]) == [pid]
+
+
 def test_first_import_after_an_edit_replaces_the_code_of_a_node(single, write_module):
     module = write_module(2)
     assert single.submit(lambda: __import__(module).scale(1)).result() == 2
