@@ -1,7 +1,7 @@
 """Waits for the submitted tasks when a program closes a cluster or exits.
 
-The wait covers the tasks of `Cluster.submit` and of executors that exist at its start, their
-callbacks, and the tasks that those submit. Another thread that keeps submitting cannot prolong it.
+The wait covers the tasks of `Cluster.submit` and of executors that exist at its start, and their
+callbacks. Those cannot submit meanwhile, and a thread that keeps submitting cannot prolong it.
 The program has given up on a task whose `result` has timed out. After an exception or Ctrl-C,
 nothing waits, and the tasks end with their scheduler.
 """
@@ -26,21 +26,16 @@ def finish_tasks(scheduler: Scheduler) -> None:
     """
     if scheduler.foreign:
         return
-    follow_ups: list[Any] = []
-    scheduler.follow_ups = follow_ups
+    scheduler.is_finishing = True
     try:
         submitters = _list_submitters(scheduler)
         futures = [future for one in submitters for future in one.futures.copy()]
         own = [one for one in submitters if one not in scheduler.submitters]
         _wait_for(scheduler, futures, [results for one in own for results in one.maps.copy()])
-        while follow_ups:
-            futures = follow_ups.copy()
-            del follow_ups[: len(futures)]
-            _wait_for(scheduler, futures, [])
     except ClosedError:  # the stop of the cluster has ended all tasks
         pass
     finally:
-        scheduler.follow_ups = None
+        scheduler.is_finishing = False
 
 
 def _list_submitters(scheduler: Scheduler) -> list[Submitter]:

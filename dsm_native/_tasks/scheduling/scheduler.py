@@ -155,7 +155,7 @@ class Scheduler:
         self._subtasks = subtasks
         self.busy: set[Any] = set()  # keeps executors with unfinished maps alive
         self.submitters: WeakSet[Any] = WeakSet()  # those of `Cluster.submit`
-        self.follow_ups: list[Any] | None = None  # the futures of callbacks (finishing.py)
+        self.is_finishing = False  # see finishing.py
         self._depth = depth
         self.channels: list[WorkerChannel] = []  # by node id, including removed nodes
         self._backlog = Backlog()

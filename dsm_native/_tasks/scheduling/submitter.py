@@ -98,6 +98,11 @@ class Submitter:
         """Submit a call to one node, or to any with -1. `fn` may be a result of `prepare`."""
         self.check()
         scheduler = self.scheduler
+        if scheduler.is_finishing and is_in_callback():  # a chain of callbacks may never end
+            raise RuntimeError(
+                "cannot submit a task from a callback: the cluster is closing or the program is "
+                "exiting; wait for the last task before that"
+            )
         entry = self.encode_function(fn)
         surroundings = scheduler.watch.encoded
         body: Any
@@ -132,8 +137,6 @@ class Submitter:
             if not scheduler.withdraw(task):
                 scheduler.abandon(future)
             raise
-        if (follow_ups := scheduler.follow_ups) is not None and is_in_callback():
-            follow_ups.append(future)
         return future
 
     def prepare(self, fn: Callable[..., Any], counted: bool = True) -> Function:

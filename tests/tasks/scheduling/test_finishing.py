@@ -29,10 +29,10 @@ try: cluster.submit(time.sleep, 600).result(0.01)
 except TimeoutError: pass
 """
 CHAIN = """
-def submit(number):
-    if number < 5:
-        cluster.submit(save, number).add_done_callback(lambda _: submit(number + 1))
-submit(0)
+def repeat(_):
+    cluster.submit(time.sleep, 0.01).add_done_callback(repeat)
+sys.unraisablehook = lambda report: report.exc_type is RuntimeError and [*map(save, range(5))]
+repeat(None)
 """
 LATE_CALLBACK = """
 future = cluster.submit(time.sleep, 0.1)
