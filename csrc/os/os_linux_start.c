@@ -90,7 +90,12 @@ dsm_status dsm_os_process_start(char *const *command, char *const *environment,
   program next;
   pid_t pid = 0;
   if (!program_open(&next, command, environment)) return DSM_OS;
+  /* With this process's tag, the child would pass for a stray until it shows its command. */
+  struct rlimit tag;
+  bool has_tag = getrlimit(RLIMIT_LOCKS, &tag) == 0 &&
+                 setrlimit(RLIMIT_LOCKS, &(struct rlimit){BACKGROUND_MARK, tag.rlim_max}) == 0;
   int failed = program_run(&next, &pid);
+  if (has_tag) setrlimit(RLIMIT_LOCKS, &tag);
   program_close(&next);
   if (failed) return dsm_os_fail_with("posix_spawn", failed);
   dsm_os_process_of((uint32_t)pid, out);

@@ -169,3 +169,24 @@ def test_successor_is_no_stray_of_its_parent_while_exec_hides_its_command(name):
     with dsm.Cluster(nodes=1, name=name, stripes=16):
         releases.hand_over(name, 1, preparation.current_environment())
         assert run(SUCCESSOR, name).stdout == "0\n"
+
+
+def test_node_that_another_node_starts_never_has_that_nodes_tag(name, tmp_path):
+    """With that tag, it would be killed as a stray if its parent exited meanwhile."""
+    (tmp_path / "sitecustomize.py").write_text(f"""
+import os, resource
+with open({str(tmp_path / "starts")!r}, "a") as file:
+    file.write(f"{{os.getppid()}} {{resource.getrlimit(10)[0] % (1 << 22)}}\\n")
+""")
+    program = """
+import os, sys, dsm_native as dsm
+sys.path.insert(0, os.getcwd())
+with dsm.open(sys.argv[1], nodes=2, stripes=16, linger=0) as cluster:
+    pids = [cluster.submit(os.getpid, node=node).result() for node in range(2)]
+    cluster.submit(os._exit, 1, node=1).exception()
+    cluster.submit(int, node=1).result()
+print(pids[0])
+"""
+    parent = run(program, name, cwd=tmp_path).stdout.strip()
+    starts = [line.split() for line in (tmp_path / "starts").read_text().splitlines()]
+    assert {worker for its_parent, worker in starts if its_parent == parent} == {"0"}
