@@ -131,7 +131,8 @@ def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, e
         with cluster.array("grid", (4,), "int64").writing() as grid:
             grid[:] = 7
         cluster.region("ordered", consistency="sequential")["key"] = 1
-        cluster.actor(lambda: write, name="writer")()
+        with pytest.raises(TimeoutError):  # so that `close` does not wait for it
+            cluster.actor(lambda: write, name="writer")().result(0)
         pid = cluster.stats()["actors"][0]["pid"]
         cluster.default.wait("count", newer_than=0)
         if ending == "dsm stop":
