@@ -18,6 +18,7 @@ from test_pool_state import *  # noqa: E402, F403
 from test_stateful_programs import compare_pools  # noqa: E402
 
 pytestmark = pytest.mark.skipif(SAMPLED, reason="CI runs these tests on Dask")
+del test_forked_child_that_drops_a_pool_leaves_its_state_alone  # noqa: F821 - it connects to Dask
 
 
 @pytest.fixture(scope="module")
