@@ -328,7 +328,15 @@ def _define_queue_errors() -> None:
     class QueueFullError(DSMError, queue.Full):
         """The queue stayed full until the timeout. The item was not added."""
 
-    _publish(QueueEmptyError, QueueFullError)
+    bases = (DSMError, queue.ShutDown) if hasattr(queue, "ShutDown") else (DSMError,)
+
+    class QueueShutDownError(*bases):  # type: ignore[misc]
+        """The queue was shut down, so it accepts no item, or has none left to deliver.
+
+        From Python 3.13 on, this is a `queue.ShutDown`.
+        """
+
+    _publish(QueueEmptyError, QueueFullError, QueueShutDownError)
 
 
 def _publish(*errors: type) -> None:
@@ -341,6 +349,7 @@ _LATE = {
     "InitializerError": _define_executor_errors,
     "QueueEmptyError": _define_queue_errors,
     "QueueFullError": _define_queue_errors,
+    "QueueShutDownError": _define_queue_errors,
     "TaskTimeoutError": _define_executor_errors,
     "WorkerLostError": _define_executor_errors,
 }
@@ -363,6 +372,8 @@ if TYPE_CHECKING:
     class QueueEmptyError(DSMError, queue.Empty): ...
 
     class QueueFullError(DSMError, queue.Full): ...
+
+    class QueueShutDownError(DSMError): ...  # noqa: D101
 
 else:
 

@@ -37,6 +37,7 @@ ABOVE_THE_CORE = {
     "ConflictError",
     "QueueEmptyError",
     "QueueFullError",
+    "QueueShutDownError",
     "WaitTimeoutError",
     *(
         "MessagesLostError",
@@ -93,6 +94,7 @@ def test_every_class_is_public_documented_and_named_as_an_error(name):
         ("BrokenBarrierError", threading.BrokenBarrierError),
         ("QueueEmptyError", queue.Empty),
         ("QueueFullError", queue.Full),
+        ("QueueShutDownError", getattr(queue, "ShutDown", Exception)),
     ],
 )
 def test_where_python_has_a_fitting_class_ours_derives_from_it(name, builtin):
