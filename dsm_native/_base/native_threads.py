@@ -27,6 +27,15 @@ _MODULE_CONTROLS = {
     "numexpr": ("get_num_threads", "set_num_threads"),
     "pyarrow": ("cpu_count", "set_cpu_count"),
 }
+_OPENMP = "OMP_NUM_THREADS"
+# The variables that a library prefers to that of OpenMP.
+_OWN_VARIABLES = {
+    "openblas": "OPENBLAS_NUM_THREADS",
+    "mkl": "MKL_NUM_THREADS",
+    "torch": "MKL_NUM_THREADS",
+    "blis": "BLIS_NUM_THREADS",
+    "numexpr": "NUMEXPR_NUM_THREADS",
+}
 
 _intact_pid = 0  # this process's, if it was forked without losing a team
 
@@ -103,7 +112,16 @@ def _has_unknown_threads(libraries: list[Any]) -> bool:
     counters = filter(None, map(_find_openblas_counters, libraries))
     blas = sum(started.value - 1 for is_running, started, _ in counters if is_running.value)
     python = {thread.native_id for thread in threading.enumerate()}
-    return bool(len({*list_numbers("self/task")} - python) > blas)
+    return bool(len(_list_unnamed_threads(os.getpid()) - python) > blas)
+
+
+def _list_unnamed_threads(pid: int) -> set[int]:
+    """Return the threads that have their process's name. OpenMP names none, unlike jemalloc."""
+    names = {}
+    for thread in list_numbers(f"{pid}/task"):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{thread}/comm", "rb") as file:
+            names[thread] = file.read()
+    return {thread for thread, name in names.items() if name == names.get(pid, name)}
 
 
 # ---- in the worker -------------------------------------------------------------------------------
@@ -112,7 +130,8 @@ def _has_unknown_threads(libraries: list[Any]) -> bool:
 def has_server_team() -> bool:
     """Return whether the fork server may have used OpenMP while it preloaded modules."""
     with contextlib.suppress(OSError):
-        return Stat(os.getppid()).threads > 1 and bool(list_mappings("/libgomp", os.getppid()))
+        server = os.getppid()
+        return len(_list_unnamed_threads(server)) > 1 and bool(list_mappings("/libgomp", server))
     return False
 
 
@@ -130,18 +149,24 @@ def serialize_openmp(libraries: list[Any]) -> None:
     _set_module_threads("torch", "get_num_threads", "set_num_threads", 1, may_raise=False)
 
 
-def set_threads(libraries: list[Any], count: int, may_raise: bool) -> None:
-    """In a new worker, lower each loaded library to `count` threads, or also raise it."""
+def set_threads(libraries: list[Any], counts: dict[str, int], may_raise: bool) -> None:
+    """In a new worker, lower each loaded library to its variable's count, or also raise it."""
+
+    def find_count(library: str) -> int | None:
+        return counts.get(_OWN_VARIABLES.get(library, _OPENMP)) or counts.get(_OPENMP)
+
     # PyTorch's first call in a thread resets OpenMP's count, so it goes first.
+    count = find_count("torch")
     _set_module_threads("torch", "get_num_threads", "set_num_threads", count, may_raise)
     for library in libraries:
-        if _must_change(library.num_threads or count, count, may_raise):
+        count = find_count(library.internal_api)
+        if count and _must_change(library.num_threads or count, count, may_raise):
             _set_library_threads(library, count)
     for name, (getter, setter) in _MODULE_CONTROLS.items():
-        _set_module_threads(name, getter, setter, count, may_raise)
+        _set_module_threads(name, getter, setter, find_count(name), may_raise)
     with contextlib.suppress(KeyError, AttributeError):
         # OpenCV would wait forever to end threads that a fork has lost. With 0, it ignores them.
-        cv2 = sys.modules["cv2"]
+        cv2, count = sys.modules["cv2"], counts["OPENCV_FOR_THREADS_NUM"]
         if _must_change(current := cv2.getNumThreads(), count, may_raise):
             cv2.setNumThreads(count if count > current else 0)
 
@@ -150,10 +175,12 @@ def _must_change(current: int, count: int, may_raise: bool) -> bool:
     return current > count or (may_raise and current < count)
 
 
-def _set_module_threads(name: str, getter: str, setter: str, count: int, may_raise: bool) -> None:
+def _set_module_threads(
+    name: str, getter: str, setter: str, count: int | None, may_raise: bool
+) -> None:
     with contextlib.suppress(KeyError, AttributeError):
         module = sys.modules[name]
-        if _must_change(getattr(module, getter)(), count, may_raise):
+        if count and _must_change(getattr(module, getter)(), count, may_raise):
             getattr(module, setter)(count)
 
 

@@ -24,6 +24,15 @@ def note_item(error: BaseException, position: int) -> BaseException:
     return add_note(error, f"raised for item {position} of the map, counted from 0")
 
 
+def note_input_thread(error: BaseException) -> BaseException:
+    """Explain an error that the input of `imap` has raised, and return the error."""
+    return add_note(
+        error,
+        "raised by the input of imap, which the pool reads in another thread; an executor's map "
+        "reads its input in the calling thread, and also takes buffersize",
+    )
+
+
 def wrap_stop_iteration(error: BaseException) -> BaseException:
     """Return what an iterator raises for a task's error, so that the loop never ends in silence.
 

@@ -2,6 +2,7 @@
 
 By default, the workers share the CPUs. That only lowers a library's count, and does not apply to a
 single worker or if the user has set a thread variable. An explicit count outranks both rules.
+A variable that the user has set also reaches the libraries that were loaded before it was set.
 The variables reach libraries that are loaded later, and native_threads.py sets the loaded ones.
 """
 
@@ -44,6 +45,19 @@ def read_user_variables() -> dict[str, str]:
     return {name: value for name in names if (value := os.environ.get(name))}
 
 
+def read_late_counts() -> dict[str, int]:
+    """Return the counts of the user's variables, if the program has changed any since its start.
+
+    A library that was loaded before that change has missed it. No count exceeds the CPUs.
+    """
+    variables = read_user_variables()
+    if not variables or variables.items() <= _read_initial_variables(os.getpid()).items():
+        return {}
+    firsts = {name: value.partition(",")[0].strip() for name, value in variables.items()}
+    counts = {name: int(text) for name, text in firsts.items() if text.isdecimal()}
+    return {name: min(count, processors()) for name, count in counts.items() if count}
+
+
 def choose_default(workers: int) -> int | None:
     """Return the most threads for each of that many workers, or None for no limit."""
     if workers <= 1 or read_user_variables():
@@ -74,23 +88,23 @@ def note_engine_variables() -> None:
     """
     dask, ray = (sys.modules.get(name) for name in ("distributed", "ray"))
     if ray is not None and ray.is_initialized() and _is_ray_worker(ray):
-        engine_variables.update({*THREADS} - _list_initial_variables(os.getpid()))
+        engine_variables.update({*THREADS} - _read_initial_variables(os.getpid()).keys())
     elif dask is not None:
         try:
             nanny = dask.get_worker().nanny
         except ValueError:  # the caller is no task of Dask
             return
         defaults = {name for name in _DASK_VARIABLES if nanny and os.environ.get(name) == "1"}
-        engine_variables.update(defaults - _list_initial_variables(os.getppid()))
+        engine_variables.update(defaults - _read_initial_variables(os.getppid()).keys())
 
 
 def _is_ray_worker(ray: Any) -> bool:
     return bool(ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
 
 
-def _list_initial_variables(pid: int) -> set[str]:
+def _read_initial_variables(pid: int) -> dict[str, str]:
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
-            return {os.fsdecode(one.partition(b"=")[0]) for one in file.read().split(b"\0")}
+            return dict(one.partition("=")[::2] for one in os.fsdecode(file.read()).split("\0"))
     except OSError:
-        return {*THREADS}
+        return dict.fromkeys(THREADS, "")

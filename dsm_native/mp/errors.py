@@ -11,7 +11,7 @@ from multiprocessing import pool
 
 from dsm_native import exceptions
 from dsm_native._base.log import warn
-from dsm_native._base.notes import add_note, note_item, wrap_stop_iteration
+from dsm_native._base.notes import add_note, note_input_thread, note_item, wrap_stop_iteration
 
 
 class DescriptorError(OSError, RuntimeError, EOFError):
@@ -38,6 +38,10 @@ class PoolErrors:
         else:
             items = f"one of items {first} to {first + count - 1}"
             add_note(error, f"raised for {items} of the map, counted from 0")
+
+    def note_input(self, error: BaseException) -> None:
+        """Explain an error that the input of an iterator has raised."""
+        note_input_thread(error)
 
     def for_iterator(self, error: BaseException) -> BaseException:
         """Return the exception that the iterator of a map raises for a failed call."""

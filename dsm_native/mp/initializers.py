@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import gc
 import sys
+from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import chain, islice
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -16,6 +18,7 @@ from dsm_native._native.tasks.call_queue import is_definition
 from dsm_native.mp.script import MAIN, list_names, reach_functions
 
 PARTS_MAX = 2000  # of a global that are compared to find a change in place
+_CONTAINERS: tuple[Any, ...] = dict, list, tuple, set, frozenset, deque
 
 # In a worker, by module: its globals, and the names of those that the initializer has set.
 initialized: dict[str, tuple[dict[str, Any], set[str]]] = {}
@@ -69,10 +72,14 @@ def _list_parts(value: Any) -> list[Any]:
         if len(parts) > PARTS_MAX:
             break
         kind = type(part)
-        if kind in (list, dict, set):
-            parts.append(len(part))
         if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
             parts.append(part.flat[:: part.size // PARTS_MAX + 1].tobytes())
+        elif base := next((one for one in _CONTAINERS if issubclass(kind, one)), None):
+            # Listing all elements would write their reference counts, and so copy a fork's pages.
+            inner = chain.from_iterable(dict.items(part)) if base is dict else base.__iter__(part)
+            parts += base.__len__(part), *islice(inner, PARTS_MAX)
+            if kind.__dictoffset__:
+                parts.append(object.__getattribute__(part, "__dict__"))
         elif not is_definition(part) and not issubclass(kind, ModuleType):
             parts += gc.get_referents(part)[:PARTS_MAX]
     return parts

@@ -30,6 +30,7 @@ class WorkerThreads:
         self._has_started = self._is_serial = False
         self._method = ""
         self._variables: dict[str, str] = {}
+        self._counts: dict[str, int] = {}  # for the loaded libraries, by variable
         self._cpus: set[int] = set()  # only if OpenMP binds threads
         self._libraries: list[Any] = []  # only for forks
         self._module_count = 0  # when the libraries were listed
@@ -67,13 +68,18 @@ class WorkerThreads:
             self.count = thread_limits.choose_default(workers)
         self._variables = thread_limits.build_variables(self.count, self._is_explicit)
         self._variables.pop(thread_limits.NUMBA, None)  # Numba raises if it changes after an import
+        if self.count is not None:
+            self._counts = dict.fromkeys(thread_limits.THREADS, self.count)
+        elif counts := thread_limits.read_late_counts():
+            # The fork server may have started before the variables were set.
+            self._counts, self._variables = counts, thread_limits.read_user_variables()
         if openmp_binding.is_requested():
             self._cpus = openmp_binding.find_cpus()
             self._variables |= openmp_binding.UNBOUND
 
     def _prepare_fork(self) -> None:
         if self._module_count != len(sys.modules):
-            self._libraries = native_threads.find_libraries(needs_all=self.count is not None)
+            self._libraries = native_threads.find_libraries(needs_all=bool(self._counts))
             self._module_count = len(sys.modules)
         self._is_serial = native_threads.may_have_lost_team(self._libraries)
         if self._is_serial or native_threads.end_team(self._libraries):
@@ -93,13 +99,14 @@ class WorkerThreads:
             openmp_binding.unbind(self._cpus)
         if self._method == "forkserver":
             self._is_serial = native_threads.has_server_team()
-        if self._method != "fork" and (self.count or self._is_serial):
+        if self._method != "fork" and (self._counts or self._is_serial):
             self._libraries = native_threads.find_libraries()
-        if self.count is not None:
-            native_threads.set_threads(self._libraries, self.count, may_raise=self._is_explicit)
-            if self._is_explicit:
-                native_threads.set_numba_threads(self.count)
-                reuse_heap_blocks(TEMPORARY_BYTES)
+        if self._counts:
+            is_default = self.count is not None and not self._is_explicit
+            native_threads.set_threads(self._libraries, self._counts, may_raise=not is_default)
+        if self.count is not None and self._is_explicit:
+            native_threads.set_numba_threads(self.count)
+            reuse_heap_blocks(TEMPORARY_BYTES)
         if self._is_serial:
             native_threads.serialize_openmp(self._libraries)
         else:

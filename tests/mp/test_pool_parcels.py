@@ -1,12 +1,14 @@
 """A map pickles its callable and its repeated objects once, and chooses the size of its chunks."""
 
+import dataclasses
 import gc
 import itertools
 import operator
 import os
 import time
 import tracemalloc
-from functools import partial
+import weakref
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -196,6 +198,22 @@ def ignore(*_):
     pass
 
 
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    path: str = "model.bin"
+
+
+@dataclasses.dataclass(frozen=True)
+class Scorer(Settings):
+    model = cached_property(ignore)
+
+
+@dataclasses.dataclass(frozen=True)
+class Loader(Settings):
+    def load(self):
+        object.__setattr__(self, "model", self.path)
+
+
 @pytest.mark.parametrize(
     ("shared", "chunks"),
     [
@@ -203,6 +221,9 @@ def ignore(*_):
         (Path("out"), 125),
         (np.zeros(SIZE), 125),
         ((np.zeros(3), "text"), 125),
+        (Settings(), 125),
+        (Scorer(), 8),
+        (Loader(), 8),
         ([], 8),
         (Model(3), 8),
         (bytes(SIZE), 8),
@@ -235,3 +256,30 @@ def test_report_names_freeze_if_unpickling_dominates(pool):
     table = {str(number): number for number in range(100_000)}
     pool.map(table.get, range(40), 1)
     assert "freeze" in str(pool.report())
+
+
+@pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
+def test_ended_pool_frees_its_initializer(create):
+    reference = weakref.ref(model := Model(1))
+    with create(2, initializer=partial(ignore, model)) as pool:
+        assert list(getattr(pool, "imap", pool.map)(abs, iter(range(9)))) == [*range(9)]
+    del pool, model
+    eventually(lambda: (gc.collect(), reference())[1] is None, "the model is freed")
+
+
+def store_words(words):
+    global RETAINED  # noqa: PLW0603
+    RETAINED = words
+
+
+def measure_private_bytes():
+    return (
+        int(Path("/proc/self/smaps_rollup").read_text().split("Private_Dirty:")[1].split()[0]) << 10
+    )
+
+
+@pytest.mark.parametrize("kind", [list, set, dict.fromkeys])
+def test_initializer_that_names_a_large_global_copies_few_of_its_pages(kind, monkeypatch):
+    monkeypatch.setitem(globals(), "RETAINED", kind(f"{n:300}" for n in range(200_000)))
+    with FORK.Pool(1, store_words, [RETAINED]) as pool:
+        assert pool.apply(measure_private_bytes) < 30 * SIZE

@@ -128,6 +128,49 @@ if __name__ == "__main__":
 """)
 
 
+def test_named_thread_in_the_fork_server_is_no_openmp_team(run_script, tmp_path, monkeypatch):
+    (tmp_path / "preloaded.py").write_text("""
+import ctypes, pathlib, threading
+gomp = ctypes.CDLL("libgomp.so.1")
+(thread := threading.Thread(target=threading.Event().wait, daemon=True)).start()
+pathlib.Path(f"/proc/self/task/{thread.native_id}/comm").write_text("allocator")
+def count():
+    return gomp.omp_get_max_threads()
+""")
+    monkeypatch.chdir(tmp_path)
+    run_script("""
+import dsm_native.mp as mp, preloaded
+if __name__ == "__main__":
+    mp.set_forkserver_preload(["preloaded"])
+    with mp.get_context("forkserver").Pool(1, threads_per_worker=2) as pool:
+        assert pool.apply(preloaded.count) == 2
+""")
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_variable_reaches_the_libraries_that_were_loaded_before_it(run_script, method):
+    source = """
+import ctypes, os, sys, numpy, threadpoolctl, dsm_native.mp as mp
+from dsm_native._base import thread_limits
+thread_limits.processors = lambda: 8
+ctypes.CDLL("libgomp.so.1")
+
+def count():
+    return {one["user_api"]: one["num_threads"] for one in threadpoolctl.threadpool_info()}
+
+if __name__ == "__main__":
+    before = count()
+    for variables, blas, openmp in (
+        ({"OPENBLAS_NUM_THREADS": "1"}, 1, before["openmp"]), ({"OMP_NUM_THREADS": "3,2"}, 1, 3)
+    ):
+        os.environ.update(variables)
+        with mp.get_context(sys.argv[1]).Pool(2) as pool:
+            assert pool.apply(count) == {"blas": blas, "openmp": openmp}
+    assert count() == before
+"""
+    run_script(source, method, threads="")
+
+
 @pytest.mark.parametrize("method", ["fork", "forkserver"])
 def test_default_only_lowers_counts_and_yields_to_a_variable(run_script, method):
     source = """

@@ -36,6 +36,19 @@ def test_a_deallocator_looks_up_no_python_method(path):
 
 
 @each([path for path in bindings() if path.suffix in (".pyx", ".pxi")])
+def test_no_loop_jumps_out_of_a_critical_section(path):
+    """After such a `break` or `continue`, Cython leaks a reference to the section's object."""
+    blocks = []  # the indent of each enclosing loop or section, and whether it is a section
+    for number, line in enumerate(text(path).splitlines(), 1):
+        if (body := line.lstrip()) and body[0] != "#":
+            blocks = [block for block in blocks if block[0] < len(line) - len(body)]
+            if re.match(r"(?:for|while) |with .*critical_section", body):
+                blocks.append((len(line) - len(body), body.startswith("with")))
+            elif re.match(r"(?:break|continue)\b", body) and blocks:
+                assert not blocks[-1][1], f"line {number}"
+
+
+@each([path for path in bindings() if path.suffix in (".pyx", ".pxi")])
 def test_every_fault_is_initialized(path):
     """Not every failure fills it in, and its description is a pointer."""
     assert not re.search(r"cdef dsm_fault \w+(,|$)", text(path), re.M)

@@ -277,9 +277,10 @@ cdef class StreamJob(Job):
                 if outcome is not None:
                     self.position += 1
                     self.wake_feeder()
-                    break
-                if self.is_complete and (self.advance is None or self.reported == self.finished):
+                elif self.is_complete and (self.advance is None or self.reported == self.finished):
                     raise StopIteration
+            if outcome is not None:
+                break
             if not self.await_outcome(timeout):
                 raise multiprocessing.TimeoutError
         success, value, _ = <tuple>outcome

@@ -412,10 +412,11 @@ cdef class OwnerEnd(QueueEnd):
             with cython.critical_section(self):
                 if self.is_stopped:
                     return
-                if not self.sender and self.can_send():
-                    continue
-                self.feeder_sleeps = True
-            self.feeder_lock.acquire()
+                must_sleep = self.sender or not self.can_send()
+                if must_sleep:
+                    self.feeder_sleeps = True
+            if must_sleep:
+                self.feeder_lock.acquire()
 
     # ---- streams with a bound --------------------------------------------------------------------
 
@@ -733,6 +734,8 @@ cdef class OwnerEnd(QueueEnd):
         if call.blames_item and call.function is not None and call.first_item >= 0:
             first = call.first_item + call.settled + max(offset, 0)
             self.errors.note_items(value, first, 1 if offset >= 0 else call.item_count)
+        elif call.function is None and call.job.is_lazy and isinstance(call.job, StreamJob):
+            self.errors.note_input(value)
         return call.blames_item and call.is_isolated, value, interruption
 
     cdef int hand_over(self, PendingCall call, bint success, object value) except -1:
@@ -908,7 +911,7 @@ cdef class OwnerEnd(QueueEnd):
                     self.stop_receiving(thread)
             with cython.critical_section(self):
                 if self.is_stopped or (self.is_closed and not self.jobs):
-                    break
+                    return
                 self.post()
                 posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
             if self.has_greenlets:

@@ -35,6 +35,10 @@ _CONSTANTS = {
 }
 # Types whose instances have no state other than that of their parts.
 _HOLDERS = (slice, partial, types.MethodType, types.BuiltinMethodType, types.MethodDescriptorType)
+_WRITERS = frozenset({"__setattr__", "__dict__"})  # with these, a method bypasses `frozen`
+_PLAIN_DESCRIPTORS = (
+    classmethod, staticmethod, property, types.GetSetDescriptorType, types.MemberDescriptorType,
+)  # fmt: skip
 
 
 @lru_cache(maxsize=256)
@@ -78,13 +82,11 @@ def _is_listed(kind: type) -> bool:
 
 
 def _has_name(value: Any) -> bool:
-    if not callable(value):
-        return False
-    from dsm_native._tasks.shipping.pickling import (
-        is_importable,  # too slow for the start of `mp.Pool`
-    )
-
     try:
+        if not (callable(value) and hasattr(value, "__qualname__")):
+            return False
+        from dsm_native._tasks.shipping.pickling import is_importable  # slow to import
+
         return is_importable(value)
     except Exception:  # from the value's `__getattr__`
         return False
@@ -130,8 +132,25 @@ def _list_fixed_parts(value: Any) -> Iterable[Any] | None:
     if kind in _HOLDERS or (issubclass(kind, tuple | frozenset) and not kind.__dictoffset__):
         return gc.get_referents(value)
     if getattr(vars(kind).get("__dataclass_params__"), "frozen", False):
+        if type(kind).__hash__ is None or _stores_attributes(kind):
+            return None
         return vars(value).values() if kind.__dictoffset__ else gc.get_referents(value)
     return () if _has_name(value) else None
+
+
+@lru_cache(maxsize=256)
+def _stores_attributes(kind: type) -> bool:
+    """Return whether a frozen dataclass may add attributes later, as a `cached_property` does."""
+    for base in kind.__mro__[:-1]:
+        for name, member in [*vars(base).items()]:
+            function = member.fget if type(member) is property else member
+            if type(function) is types.FunctionType:
+                is_setup = name in ("__init__", "__post_init__", "__setattr__", "__setstate__")
+                if not is_setup and not _WRITERS.isdisjoint(function.__code__.co_names):
+                    return True
+            elif hasattr(type(member), "__get__") and not isinstance(member, _PLAIN_DESCRIPTORS):
+                return True
+    return False
 
 
 def is_mutable(value: Any, is_exempt: Callable[[Any], bool] | None = None) -> bool:
@@ -167,3 +186,4 @@ def list_within_at_exit(value: Any, kinds: tuple[type, ...]) -> list[Any]:
 def forget_types() -> None:
     """Drop the references to the classes that earlier searches have met."""
     _rule_for_hashable.cache_clear()
+    _stores_attributes.cache_clear()
