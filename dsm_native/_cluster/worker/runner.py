@@ -13,6 +13,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import ending
+from dsm_native._base.log import inform
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.worker_defaults import WorkerState
 from dsm_native._cluster.residents import Caretaker
@@ -27,7 +28,8 @@ from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._store.health.failures import DEATHS, MISSED, event_of
 from dsm_native._tasks.nodes import output, releases, stacks
-from dsm_native._tasks.nodes.preparation import NodeEnvironment, take_over
+from dsm_native._tasks.nodes.import_inputs import add_import_variables, find_other_input
+from dsm_native._tasks.nodes.preparation import take_over
 from dsm_native._tasks.nodes.surroundings import Place, Surroundings, enter_place, read_place
 from dsm_native._tasks.scheduling import garbage, reuse
 from dsm_native._tasks.scheduling.initializers import repeat_initializer
@@ -89,7 +91,7 @@ class TaskRunner:
 
     def _find_place(self, surroundings: Surroundings, key: int, depth: int) -> Place:
         _, _, initializer = self.endpoint.defined.get(key, (0, b"", 0))
-        return self._places.find_place(surroundings, initializer, depth > 0)
+        return add_import_variables(self._places.find_place(surroundings, initializer, depth > 0))
 
     def can_share(self, encoded: Encoded, key: int, depth: int) -> bool:
         """Return whether a task needs the directory and the variables that this process has."""
@@ -97,13 +99,14 @@ class TaskRunner:
             return self._find_place(self._read_surroundings(encoded), key, depth) == read_place()
         return True
 
-    def _find_mismatch(self, environment: NodeEnvironment, any_installation: bool = False) -> str:
+    def _find_mismatch(self, surroundings: Surroundings, any_installation: bool = False) -> str:
+        environment = surroundings.environment
         if environment.submitter.is_bundled and not getattr(sys, "frozen", False):
             raise CodeMismatchError(
                 "cannot run the task: a node cannot import the code of a bundled program; run the "
                 "program with Python"
             )
-        return self._release.admit(environment, any_installation)
+        return self._release.admit(environment, surroundings.place, any_installation)
 
     def admit(self, encoded: Encoded) -> bool:
         """Return whether to claim a task with other surroundings. `serve` reports any error."""
@@ -113,16 +116,25 @@ class TaskRunner:
             ending.set_holding(handle, ending.NODES, True)
         in_main = threading.current_thread() is threading.main_thread()
         with contextlib.suppress(Exception):
-            environment = self._read_surroundings(encoded).environment
-            if in_main and self._release.must_wait(environment):
+            surroundings = self._read_surroundings(encoded)
+            if in_main and self._release.must_wait(surroundings.environment):
                 return False
-            if in_main and self._find_mismatch(environment) and self._is_replaceable():
-                releases.hand_over(handle.name, self.endpoint.node, environment)
-                self.subtasks.leaving = True
-                for cache in list_write_back_caches():
-                    cache._leave_saving_to_others()
+            if in_main and (cause := self._find_mismatch(surroundings)) and self._is_replaceable():
+                self._restart_for(surroundings, cause)
                 return False
         return True
+
+    def _restart_for(self, surroundings: Surroundings, cause: str) -> None:
+        cluster, node = self.endpoint.handle.name, self.endpoint.node
+        environment, place, *_ = surroundings
+        has_other_input = bool(find_other_input(environment.submitter.token, place))
+        releases.hand_over(cluster, node, environment, is_alone=has_other_input)
+        self.subtasks.leaving = True
+        for cache in list_write_back_caches():
+            cache._leave_saving_to_others()
+        if self.subtasks.idle:  # or other tasks would log to this submitter
+            self._defaults.adopt_on_node(surroundings.defaults)
+        inform("node %d of cluster %r restarts: %s", node, cluster, cause)
 
     def _is_replaceable(self) -> bool:
         from dsm_native._store.health.detection import unpacked
@@ -140,7 +152,7 @@ class TaskRunner:
         """
         surroundings = self._read_surroundings(encoded)
         environment = surroundings.environment
-        if mismatch := self._find_mismatch(environment, any_installation=True):
+        if mismatch := self._find_mismatch(surroundings, any_installation=True):
             raise CodeMismatchError(
                 f"cannot run the task on node {self.endpoint.node} of cluster "
                 f"{self.endpoint.handle.name!r}: {mismatch}. The node cannot restart while it runs "

@@ -5,6 +5,7 @@ records the file of each module that it imports. Before it claims a submitter's 
 checks that those files are unchanged and that the submitter's `sys.path` leads to them. Each import
 is checked once per submitter and path, so consecutive tasks cost nothing. A process counts as a new
 submitter after it has reloaded a module (reloads.py). An earlier import of that module mismatches.
+So does one that has read a variable in which the submitter differs (import_inputs.py).
 
 On a mismatch, the node writes a handover file and exits. The unclaimed task is queued again and
 loses no retry. The successor reads the file and executes the submitter's interpreter, with its
@@ -25,10 +26,11 @@ from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
 from dsm_native._native import steady_time as time
+from dsm_native._tasks.nodes import import_inputs
 from dsm_native._tasks.nodes.launch import find_installation, python_path
 from dsm_native._tasks.nodes.preparation import NodeEnvironment
 from dsm_native._tasks.nodes.process_tags import write_tag
-from dsm_native._tasks.nodes.surroundings import NODE_VARIABLES
+from dsm_native._tasks.nodes.surroundings import NODE_VARIABLES, Place
 
 RESERVED_S = 1.0  # how long a successor waits for the submitter that it was started for
 SUBMITTERS_MAX = 1024  # a forgotten submitter is only checked again
@@ -110,14 +112,15 @@ class _Recorder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: Any = None
     ) -> ModuleSpec | None:
-        if name.partition(".")[0] in sys.stdlib_module_names or self not in sys.meta_path:
+        if self not in sys.meta_path:
             return None
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             if not hasattr(finder, "find_spec"):
                 continue
             spec = finder.find_spec(name, path, target)
             if spec is not None:
-                if spec.has_location:
+                import_inputs.note_import(spec)
+                if spec.has_location and name.partition(".")[0] not in sys.stdlib_module_names:
                     self._record(name, _file_of(spec))
                 return spec
         return None
@@ -138,6 +141,7 @@ class Release:
         self._recorder = _Recorder()
         position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
         sys.meta_path.insert(position, self._recorder)
+        import_inputs.watch_imports()
         self._installation = find_installation()
         self._checked: dict[_Client, int] = {}  # the number of imports that suit each
         self._current: _Client = ()
@@ -164,7 +168,7 @@ class Release:
             != (self._installation, self._reserved_path)
         )
 
-    def admit(self, environment: NodeEnvironment, any_installation: bool) -> str:
+    def admit(self, environment: NodeEnvironment, place: Place, any_installation: bool) -> str:
         """Record that this submitter's tasks run next and return "", or return the mismatch.
 
         `any_installation` is for a node that cannot restart. Only the imported modules must then
@@ -172,6 +176,8 @@ class Release:
         """
         submitter = environment.submitter
         token, count = submitter.token, len(self._recorder.imports)
+        if difference := import_inputs.find_other_input(token, place):
+            return difference
         if (client := (token, *environment.path)) == self._current:
             return ""
         if self._current:
@@ -185,6 +191,7 @@ class Release:
         if len(self._checked) >= SUBMITTERS_MAX:
             del self._checked[next(iter(self._checked))]
         self._checked[client], self._current, self._recorder.importer = count, client, token
+        import_inputs.serve_program(token)
         if token == self._reserved_for:
             self._reserved_for = ""
         return ""
@@ -222,14 +229,19 @@ def _handover_file(cluster: str, node: int) -> str:
     return f"{FOLDER}/{segment_of(cluster, node)}-next"
 
 
-def hand_over(cluster: str, node: int, environment: NodeEnvironment) -> None:
-    """Record how the node's next process must start. Raises OSError."""
+def hand_over(
+    cluster: str, node: int, environment: NodeEnvironment, is_alone: bool = False
+) -> None:
+    """Record how the node's next process must start. Raises OSError.
+
+    With `is_alone`, submitters with the same code also wait until this one has been served.
+    """
     submitter = environment.submitter
     command, directory, variables = pickle.loads(submitter.launch)
     if "python" not in os.path.basename(command[0]).lower():  # a frozen application
         raise OSError(f"cannot start a node with {command[0]}: it is not a Python interpreter")
     variables |= {"PYTHONPATH": python_path(environment.path)}
-    reservation = submitter.token, submitter.installation, environment.path
+    reservation = submitter.token, submitter.installation, [] if is_alone else environment.path
     variables[_HANDOVER] = pickle.dumps(reservation, 5).hex()
     path = _handover_file(cluster, node)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
