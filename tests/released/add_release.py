@@ -42,6 +42,7 @@ def add_release(name: str) -> None:
         run("frozen_files.py", folder / "frozen")
         run("saved_objects.py", folder / "objects")
         run("memoized_results.py", folder / "memoized")
+        run("fingerprints.py", folder / "fingerprints")
         run("saved_tasks.py", folder / "tasks")
         shutil.copytree(folder, target)
     print(f"added {target}")

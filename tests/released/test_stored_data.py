@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import data_directory
+import fingerprints
 import frozen_files
 import memoized_results
 import pytest
@@ -82,6 +83,11 @@ def test_saved_tasks_of_a_script_resume(path, tmp_path):
 @pytest.mark.parametrize("path", [None, *HERE.glob("*/memoized")], ids=name_release)
 def test_memoized_results_serve_unless_they_may_be_stale(path, tmp_path):
     check_in_new_process(memoized_results, path, tmp_path / "data")
+
+
+@pytest.mark.parametrize("path", [None, *HERE.glob("*/fingerprints")], ids=name_release)
+def test_fingerprinted_results_serve_until_an_edit(path, tmp_path):
+    check_in_new_process(fingerprints, path, tmp_path / "data")
 
 
 def test_frozen_files_of_this_version_and_each_release(tmp_path):
