@@ -22,6 +22,7 @@ from multiprocessing import pool
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
@@ -34,7 +35,6 @@ from dsm_native.mp.diagnosis import Diagnosis
 from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.packing import Packer
 from dsm_native.mp.private_members import declare_absent
-from dsm_native.mp.streams import check_buffersize
 from dsm_native.mp.supervisor import Place, Supervisor
 from dsm_native.mp.worker import Program
 from dsm_native.mp.worker_threads import WorkerThreads
@@ -419,11 +419,9 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             return future
 
         def map(self, fn, *iterables, timeout=None, chunksize=1, buffersize=None, **options):
-            if chunksize < 1:
-                raise ValueError("chunksize must be >= 1.")
+            chunksize, bound = check_chunksize(chunksize), check_buffersize(buffersize)
             calls = zip(*iterables, strict=False)
             chunks = iter(lambda: tuple(islice(calls, chunksize)), ())
-            bound = check_buffersize(buffersize)
             if not self._supervisor.places:
                 self._packer.script.record_start()  # the first chunk starts the workers
             common = [

@@ -143,8 +143,11 @@ class Packer:
         def classify() -> int:
             if sample is None or (packed is function and is_customized() and sightings):
                 return STATEFUL
-            rare = [one.value for one in sightings if not _is_common(one, count)]
-            return _classify_chunks(packed, [function, *common], rare)
+            rare = [one for one in sightings if not _is_common(one, count)]
+            if any(_is_large(one.value) for one in rare):
+                return STATEFUL
+            own = [one.value for one in rare if not one.is_internal]
+            return _classify_chunks(packed, [function, *common], own)
 
         return packed, classify
 
@@ -237,8 +240,6 @@ def _classify_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> int:
         if reducer.assigns_globals:
             return STATEFUL
         parcelled = [*parcelled, *reducer.carried.values()]
-    if any(map(_is_large, rare)):
-        return STATEFUL
     if not is_mutable(shared := (*parcelled, *rare)):
         return INDEPENDENT
     return STATEFUL if is_mutable(shared, _is_numeric_array) else SHARES_ARRAYS
@@ -248,4 +249,8 @@ def _is_large(value: Any) -> bool:
     """Return whether an object without mutable state may be large."""
     if _is_numeric_array(value):
         return bool(value.nbytes > SMALL_BYTES)
+    if (pandas := sys.modules.get("pandas")) and str(type(value).__module__).startswith("pandas"):
+        value = value.categories if type(value) is pandas.CategoricalDtype else value
+        is_column = isinstance(value, pandas.Index | pandas.api.extensions.ExtensionArray)
+        return is_column and bool(value.nbytes > SMALL_BYTES)
     return type(value) in (str, bytes, tuple, frozenset) and sys.getsizeof(value) > SMALL_BYTES

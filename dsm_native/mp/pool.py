@@ -13,6 +13,7 @@ from multiprocessing.context import BaseContext
 from multiprocessing.pool import ThreadPool as ThreadPool
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._native.tasks.call_queue import (
     MAP,
     STARMAP,
@@ -28,7 +29,7 @@ from dsm_native.mp.diagnosis import Diagnosis
 from dsm_native.mp.errors import PoolErrors
 from dsm_native.mp.packing import INDEPENDENT, STATEFUL, Packer
 from dsm_native.mp.private_members import declare_absent
-from dsm_native.mp.streams import StreamIterator, check_buffersize
+from dsm_native.mp.streams import StreamIterator
 from dsm_native.mp.supervisor import Supervisor
 from dsm_native.mp.worker import Program
 from dsm_native.mp.worker_threads import WorkerThreads
@@ -183,13 +184,13 @@ class Pool(standard.Pool, Diagnosis):
         waits: bool = False,
     ) -> Any:
         self._check_running()
-        bundle_size = 1
+        bundle_size, chunksize = 1, check_chunksize(chunksize, 0)
         items = iterable if hasattr(iterable, "__len__") else list(iterable)
         if len(items) == 0:
             chunksize = 0
-        elif chunksize is None or chunksize > 0:
+        else:
             func, classify = self._packer.plan_map(func, items, raises=returns_errors)
-            if chunksize is None:
+            if not chunksize:
                 chunksize = -(-len(items) // (STANDARD_CHUNKS * self._processes))
                 if chunksize > 1 and not self._recycles and (kind := classify()) != STATEFUL:
                     small = -(-len(items) // (SMALL_CHUNKS * self._processes))
@@ -231,10 +232,8 @@ class Pool(standard.Pool, Diagnosis):
         returns_errors: bool,
     ) -> Any:
         self._check_running()
-        if chunksize < 1:
-            raise ValueError(f"Chunksize must be 1+, not {chunksize}")
-        bound, is_ordered = check_buffersize(buffersize), kind is _IMapIterator
-        is_lazy = type(iterable) not in (list, tuple, range)
+        chunksize, bound = check_chunksize(chunksize), check_buffersize(buffersize)
+        is_ordered, is_lazy = kind is _IMapIterator, type(iterable) not in (list, tuple, range)
         func = self._packer.pack_map(func, None if is_lazy else iterable, [], raises=returns_errors)
         outcomes: Any = kind(self, func, iterable, chunksize, is_ordered, bound, returns_errors)
         if bound or progress is not None:

@@ -2,24 +2,11 @@
 
 from __future__ import annotations
 
-import operator
-import sys
 from collections.abc import Callable
 from multiprocessing import pool
 from typing import Any
 
 from dsm_native._native.tasks.call_queue import StreamJob
-
-
-def check_buffersize(buffersize: Any) -> int:
-    """Return the bound, or 0 for None. The errors are those of the standard executor."""
-    if buffersize is None:
-        return 0
-    if not hasattr(buffersize, "__index__"):
-        raise TypeError("buffersize must be an integer or None")
-    if buffersize < 1:
-        raise ValueError("buffersize must be None or > 0")
-    return min(operator.index(buffersize), sys.maxsize)
 
 
 class StreamIterator(pool.IMapIterator):  # type: ignore[type-arg]

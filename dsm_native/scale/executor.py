@@ -20,12 +20,13 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
 from dsm_native._base.log import warn
+from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.normal_exit import is_exit_normal
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.progress import Bar
+from dsm_native._base.progress import Bar, check_progress
 from dsm_native._base.task_settings import check_settings
-from dsm_native._base.validation import check_count, check_name
+from dsm_native._base.validation import check_name
 from dsm_native._base.worker_defaults import deliver_records, describe_logging
 from dsm_native._etcd.application import observed_revisions
 from dsm_native._native import upstream
@@ -36,9 +37,9 @@ from dsm_native._tasks.scheduling.broadcasts import Broadcasts
 from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
 from dsm_native._tasks.scheduling.maps import rows_of
 from dsm_native._tasks.shipping.functions import has_state
-from dsm_native._tasks.shipping.global_generators import note_initializer
+from dsm_native._tasks.shipping.global_generators import note_initializer, refuse_bound_generators
 from dsm_native._tasks.shipping.namespaces import name_of
-from dsm_native._tasks.shipping.pickling import pickle_for_host
+from dsm_native._tasks.shipping.pickling import is_importable, pickle_for_host
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.encoding import (
     CALLS_MAX,
@@ -289,24 +290,24 @@ class HostsExecutor(futures.Executor):
         """
         engine, needs = self._engine, Needs(self._engine, self._needs)
         self._check_open()
-        if buffersize is not None:
-            buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
+        size, buffersize = check_chunksize(chunksize, 0), check_buffersize(buffersize) or None
+        check_progress(progress)
+        refuse_bound_generators(fn, iterables, is_importable)
         function = self._encode_mapped(fn, needs, buffersize)  # the input may change it
         call_count = min(map(length_hint, iterables), default=0)
         must_count = not call_count and buffersize is None  # all are submitted now
         items, star = rows_of(iterables)
         parts: Iterable[Calls]
-        if chunksize is None:
+        if not size:
             parts = encode_chunks(engine, items, star, CALLS_MAX)
         else:
-            chunksize = check_count("chunksize", chunksize, 1, 1 << 30)
-            if chunksize > 1 and not are_stored(iterables):
-                items = preserve_items(items, chunksize)
-            parts = encode_chosen_chunks(engine, fn, items, star, chunksize)
+            if size > 1 and not are_stored(iterables):
+                items = preserve_items(items, size)
+            parts = encode_chosen_chunks(engine, fn, items, star, size)
         if must_count:
             parts = list(parts)
             call_count = sum(part.length for part in parts)
-        if chunksize is None:
+        if not size:
             size = choose_size(call_count, max(1, engine.slots()))
             if must_count:
                 parts = divide_chunks(parts, size)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import operator
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from functools import partial
 from itertools import chain
-from typing import Any, NoReturn, Self, cast
+from typing import Any, NoReturn, cast
 
-from dsm_native._base.progress import check_progress, open_progress
+from dsm_native._base.progress import open_progress
 from dsm_native._base.validation import NODES_MAX, check_count
 from dsm_native._cluster.opening import open as open_cluster
+from dsm_native._cluster.pools.base import BasePool, Call, Callback, Callbacks, Items, Progress
 from dsm_native._cluster.pools.results import AsyncResult, count_known
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
@@ -24,7 +24,6 @@ from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.exceptions import UsageError
 from dsm_native.mp.report import PoolReport
-from dsm_native.mp.streams import check_buffersize
 from dsm_native.scale.batch_sender import BatchSender, Session
 from dsm_native.scale.batch_sizes import REFRESH_S, Capacity
 from dsm_native.scale.batches import CALL, LISTED, SINGLE, TIMED, Failure, decode_runs
@@ -37,12 +36,8 @@ from dsm_native.scale.pool_code import identify_function
 from dsm_native.scale.repeats import is_mostly_repeated
 from dsm_native.scale.streams import Advance, Stream, StreamIterator
 
-Call = Callable[..., Any]
-Callback = Callable[[Any], object] | None
-Progress = Callable[[int], object] | bool | None
 
-
-class HostsPool:
+class HostsPool(BasePool[StreamIterator]):
     """Runs calls on the nodes of many hosts. It has the methods of `multiprocessing.Pool`.
 
     ::
@@ -86,7 +81,7 @@ class HostsPool:
         )
         self._session = Session(self._executor, initializer, tuple(initargs))
         self._process_count = 0, 0.0  # with the time at which it is due again
-        self._is_timed, self._is_running = task_timeout is not None, True
+        self._is_timed = task_timeout is not None
         self._streams: WeakSet[Stream] = WeakSet()  # their threads keep the unfinished ones alive
         self._unfinished: dict[Future[Any], AsyncResult] = {}
         self._callbacks = ThreadPoolExecutor(1, "dsm callbacks")
@@ -103,37 +98,18 @@ class HostsPool:
 
     # ---- one call --------------------------------------------------------------------------------
 
-    def apply(
-        self, func: Call, args: Iterable[Any] = (), kwds: Mapping[str, Any] | None = None
-    ) -> Any:
-        """Run ``func(*args, **kwds)`` on any host, and return its result or raise its exception."""
-        return self.apply_async(func, args, kwds).get()
-
-    def apply_async(
-        self,
-        func: Call,
-        args: Iterable[Any] = (),
-        kwds: Mapping[str, Any] | None = None,
-        callback: Callback = None,
-        error_callback: Callback = None,
-    ) -> AsyncResult:
-        """Start ``func(*args, **kwds)`` on any host, and return its pending result.
-
-        One thread of the pool calls `callback` with the result, or `error_callback` with the
-        exception.
-        """
-        self._check_running()
+    def _apply(self, func: Call, args: Any, kwds: Any, callbacks: Callbacks) -> AsyncResult:
         call: Future[Any] = Future()
         try:
             sender = BatchSender(self._session, func, CALL)
-            batch = sender.send([sender.pack((tuple(args), dict(kwds or {})))])
+            batch = sender.send([sender.pack((tuple(args), dict(kwds)))])
         except UsageError:
             raise
         except Exception as error:  # as in `multiprocessing`, an unpicklable call fails its result
             call.set_exception(error)
         else:
             batch.add_done_callback(partial(self._schedule_decoding, call, [sender]))
-        return self._track(call, callback, error_callback)
+        return self._track(call, *callbacks)
 
     def _schedule_decoding(
         self, call: Future[Any], senders: list[BatchSender], batch: Future[Any]
@@ -171,119 +147,15 @@ class HostsPool:
 
     # ---- maps ------------------------------------------------------------------------------------
 
-    def map(
-        self,
-        func: Call,
-        iterable: Iterable[Any],
-        chunksize: int | None = None,
-        *,
-        progress: Progress = None,
-        return_exceptions: bool = False,
+    def _map(
+        self, func: Call, items: Items, size: int, star: bool, progress: Progress, returns: bool
     ) -> list[Any]:
-        """Return ``[func(item) for item in iterable]``, computed on all hosts.
-
-        Args:
-            func: The function.
-            iterable: The items.
-            chunksize: The number of items that run in order in one process.
-            progress: True shows a bar on standard error. A function is called with 1 for each
-                finished item.
-            return_exceptions: Whether an exception, a crash or a timeout takes its item's place in
-                the results. A lost host does so for all items of its running batches.
-
-        Raises:
-            ValueError: If the pool is closed, or `chunksize` is less than 1.
-        """
-        items = _list_items(iterable)
-        return self._start_map(func, items, chunksize, False, progress, return_exceptions)()
-
-    def starmap(
-        self,
-        func: Call,
-        iterable: Iterable[Iterable[Any]],
-        chunksize: int | None = None,
-        *,
-        progress: Progress = None,
-        return_exceptions: bool = False,
-    ) -> list[Any]:
-        """Return ``[func(*item) for item in iterable]``. The other arguments are those of `map`."""
-        items = _list_items(iterable)
-        return self._start_map(func, items, chunksize, True, progress, return_exceptions)()
-
-    def map_async(
-        self,
-        func: Call,
-        iterable: Iterable[Any],
-        chunksize: int | None = None,
-        callback: Callback = None,
-        error_callback: Callback = None,
-    ) -> AsyncResult:
-        """Start ``func(item)`` for each item, and return the pending list of results."""
-        return self._map_async(func, iterable, chunksize, False, callback, error_callback)
-
-    def starmap_async(
-        self,
-        func: Call,
-        iterable: Iterable[Iterable[Any]],
-        chunksize: int | None = None,
-        callback: Callback = None,
-        error_callback: Callback = None,
-    ) -> AsyncResult:
-        """Start ``func(*item)`` for each item, and return the pending list of results."""
-        return self._map_async(func, iterable, chunksize, True, callback, error_callback)
-
-    def imap(
-        self,
-        func: Call,
-        iterable: Iterable[Any],
-        chunksize: int = 1,
-        *,
-        buffersize: int | None = None,
-        progress: Progress = None,
-        return_exceptions: bool = False,
-    ) -> StreamIterator:
-        """Return an iterator over ``func(item)`` for each item, in order.
-
-        Args:
-            func: The function.
-            iterable: The items. It may be slow or endless.
-            chunksize: The number of items that run in order in one process, and fail together.
-                Chunks are sent in batches, so quick calls need no larger value.
-            buffersize: The most chunks that are taken from the input and not yet read. Defaults
-                to a few batches for each of the engine's slots.
-            progress: As for `map`. It advances while the iterator is read.
-            return_exceptions: As for `map`.
-
-        Raises:
-            ValueError: If the pool is closed, or `chunksize` or `buffersize` is less than 1.
-        """
-        return self._imap(func, iterable, chunksize, buffersize, True, progress, return_exceptions)
-
-    def imap_unordered(
-        self,
-        func: Call,
-        iterable: Iterable[Any],
-        chunksize: int = 1,
-        *,
-        buffersize: int | None = None,
-        progress: Progress = None,
-        return_exceptions: bool = False,
-    ) -> StreamIterator:
-        """Return an iterator like that of `imap`, with results in the order of their arrival."""
-        return self._imap(func, iterable, chunksize, buffersize, False, progress, return_exceptions)
+        return self._start_map(func, items, size, star, progress, returns)()
 
     def _imap(
-        self,
-        func: Call,
-        items: Any,
-        size: int,
-        buffersize: int | None,
-        is_ordered: bool,
-        progress: Progress,
-        returns: bool,
-    ) -> StreamIterator:
-        bound = check_buffersize(buffersize)
-        check_progress(progress)
+        self, func: Call, items: Any, size: int, bound: int,
+        is_ordered: bool, progress: Progress, returns: bool,
+    ) -> StreamIterator:  # fmt: skip
         stream = self._start(
             func, items, size, False, returns, is_ordered=is_ordered, buffersize=bound
         )
@@ -293,27 +165,24 @@ class HostsPool:
         return cast(StreamIterator, results)
 
     def _map_async(
-        self, func: Call, iterable: Any, size: int | None, is_star: bool, *callbacks: Callback
+        self, func: Call, items: Items, size: int, star: bool, callbacks: Callbacks
     ) -> AsyncResult:
-        items, call = _list_items(iterable), Future[Any]()
-        collect = self._start_map(func, items, size, is_star)
+        call, collect = Future[Any](), self._start_map(func, items, size, star)
         threading.Thread(target=_resolve, args=(call, collect), name="dsm map", daemon=True).start()
-        # As in `multiprocessing`, an empty map calls no callback.
-        return self._track(call, *(callbacks if items else (None, None)))
+        return self._track(call, *callbacks)
 
     def _start_map(
         self,
         func: Call,
         items: Any,
-        size: int | None,
+        size: int,
         is_star: bool,
         progress: Progress = None,
         returns: bool = False,
     ) -> Callable[[], list[Any]]:
         """Start a map, and return the function that waits for its results."""
-        check_progress(progress)
         block = 1
-        if size is None or not items:
+        if not (size and items):
             self._capacity.refresh()
             size = -(-len(items) // (CHUNKS_PER_SLOT * self._capacity.slots)) or 1
             is_sharing = type(items) is list and (
@@ -332,9 +201,7 @@ class HostsPool:
     def _start(
         self, func: Call, items: Any, size: int, is_star: bool, returns: bool, **options: Any
     ) -> Stream:
-        self._check_running()
-        if (size := operator.index(size)) < 1:
-            raise ValueError(f"Chunksize must be 1+, not {size}")
+        self._check_running()  # reading the input may have taken long
         layout = SINGLE if size == 1 else TIMED if self._is_timed or returns else LISTED
         count = _count_items(items)  # 0 for an iterator
         size = min(size, GROUP_MAX) if layout == TIMED else size
@@ -365,22 +232,7 @@ class HostsPool:
 
     # ---- shutdown --------------------------------------------------------------------------------
 
-    def _check_running(self) -> None:
-        if not self._is_running:
-            raise ValueError("Pool not running")
-
-    def close(self) -> None:
-        """Accept no more calls. Outstanding calls continue."""
-        self._is_running = False
-
-    def join(self) -> None:
-        """Wait for all calls and their callbacks. The hosts keep running.
-
-        Raises:
-            ValueError: If neither `close` nor `terminate` was called.
-        """
-        if self._is_running:
-            raise ValueError("Pool is still running")
+    def _await_calls(self) -> None:
         streams = list(self._streams)
         for stream in streams:
             stream.lift_bound()
@@ -392,9 +244,7 @@ class HostsPool:
         self._session.close()
         self._callbacks.shutdown()
 
-    def terminate(self) -> None:
-        """Cancel the outstanding calls. The hosts interrupt those that have started."""
-        self._is_running = False
+    def _cancel_calls(self) -> None:
         for future in self._unfinished.copy():
             future.cancel()
         streams = list(self._streams)
@@ -406,13 +256,6 @@ class HostsPool:
         self._executor.shutdown()
         self._session.close()
         self._callbacks.shutdown(wait=False)  # a callback may be the caller
-
-    def __enter__(self) -> Self:
-        self._check_running()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.terminate()
 
     def __reduce__(self) -> NoReturn:
         raise NotImplementedError("pool objects cannot be passed between processes or pickled")
@@ -427,10 +270,6 @@ def _check_arguments(initializer: object, options: dict[str, Any]) -> None:
         raise UsageError(
             f"cannot create a HostsPool with {', '.join(unknown)}: it has no such setting; {usage}"
         )
-
-
-def _list_items(iterable: Iterable[Any]) -> list[Any] | range:
-    return iterable if type(iterable) is range else list(iterable)
 
 
 def _count_items(items: Any) -> int:

@@ -27,7 +27,7 @@ from multiprocessing.pool import IMapIterator
 from typing import Any
 
 from dsm_native._base.deadline import time_left
-from dsm_native._base.notes import note_item, wrap_stop_iteration
+from dsm_native._base.notes import note_input_thread, note_item, wrap_stop_iteration
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native.exceptions import WorkerLostError
@@ -133,7 +133,7 @@ class Stream:
             while not self._is_exhausted and (count := self._await_demand()):
                 self._encode(islice(rest, count), sender)
         except BaseException as error:  # the input's exception is its last outcome
-            self._fail_next(error, is_of_input=True)
+            self._fail_next(note_input_thread(error), is_of_input=True)
             note_end()
         with self._changed:
             self._is_feeding = False

@@ -283,3 +283,12 @@ def test_initializer_that_names_a_large_global_copies_few_of_its_pages(kind, mon
     monkeypatch.setitem(globals(), "RETAINED", kind(f"{n:300}" for n in range(200_000)))
     with FORK.Pool(1, store_words, [RETAINED]) as pool:
         assert pool.apply(measure_private_bytes) < 30 * SIZE
+
+
+@pytest.mark.parametrize(("categories", "chunks"), [(3, 100), (10_000, 8)])
+def test_groups_of_a_frame_get_small_chunks_unless_they_share_much_data(pool, categories, chunks):
+    pd = pytest.importorskip("pandas")
+    kinds = pd.Categorical([0] * 200, categories=np.arange(categories))
+    frame = pd.DataFrame({"city": np.repeat(range(100), 2), "price": 1.0, "kind": kinds})
+    assert pool.map(len, [rows for _, rows in frame.groupby("city")]) == [2] * 100
+    assert pool.report().chunks == chunks

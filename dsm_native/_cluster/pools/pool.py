@@ -4,23 +4,43 @@ from __future__ import annotations
 
 import multiprocessing  # noqa: F401 - first, or its submodule can deadlock with another thread
 from collections.abc import Callable, Iterable
-from typing import Any, cast
+from concurrent.futures import Future
+from pickle import PicklingError
+from typing import Any, TypeVar, cast
 
+from dsm_native._base.map_arguments import COUNT_MAX
+from dsm_native._base.progress import open_progress
 from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
 from dsm_native._cluster.cluster import Cluster
-from dsm_native._cluster.pools.mapping import PoolCalls
-from dsm_native._cluster.pools.results import ResultIterator
+from dsm_native._cluster.pools.base import BasePool, Call, Callbacks, Items, Progress
+from dsm_native._cluster.pools.results import AsyncResult, ResultIterator, count_known
 from dsm_native._native.parsing import Count, Duration, parse_count
+from dsm_native._native.tasks.worker_channel import MapResults, Supply
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.attached import reattach
 from dsm_native._stored import stably_named
 from dsm_native._tasks.scheduling.executor import ClusterExecutor, submitter_of
+from dsm_native._tasks.scheduling.maps import (
+    AHEAD_MAX,
+    AHEAD_MIN,
+    Chunked,
+    MapFuture,
+    choose_chunk_test,
+    run_map,
+    submit_all,
+)
 from dsm_native._tasks.scheduling.submitter import Submitter
-from dsm_native.exceptions import UsageError
+from dsm_native._tasks.shipping.functions import has_state
+from dsm_native._tasks.shipping.sharing import is_mutable
+from dsm_native.exceptions import DSMError, UsageError
+
+CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`
+
+Result = TypeVar("Result", AsyncResult, ResultIterator)
 
 
-class Pool(PoolCalls):
+class Pool(BasePool[ResultIterator]):
     """Runs calls on the nodes of a cluster. It has the methods of `multiprocessing.Pool`.
 
     A call gets its function with the globals that it uses, as they were at submission, as with
@@ -83,39 +103,97 @@ class Pool(PoolCalls):
 
     def _open(self, submitter: Submitter, processes: int) -> None:
         self._submitter, self._processes = submitter, processes
-        self._running, self._results = True, WeakSet()
+        self._results: WeakSet[Any] = WeakSet()
 
-    def close(self) -> None:
-        """Accept no more calls. Outstanding calls continue."""
-        self._running = False
+    def _track(self, result: Result) -> Result:
+        self._results.add(result)
+        return result
 
-    def join(self) -> None:
-        """Wait for all calls. The nodes keep running.
+    def _supply(
+        self, func: Call, items: Iterable[Any], chunk: int, raises: bool = False, **options: Any
+    ) -> Supply:
+        """Return the supply of a map. `func` and its globals are pickled once.
 
-        Raises:
-            ValueError: If neither `close` nor `terminate` was called.
+        A chunk is a task of `multiprocessing`. It has its own copy of a callable with state, and it
+        counts once for `maxtasksperchild`. It is split only if the program cannot tell.
         """
-        if self._running:
-            raise ValueError("Pool is still running")
+        submitter = self._submitter
+        function = submitter.prepare(Chunked(func))
+        whole = submitter.settings.max_tasks_per_child is not None or (
+            chunk > 1 and is_mutable(func)
+        )
+        sliced = not has_state(func)
+        results = MapResults(
+            submitter, self._processes, wrapped=True, sliced=sliced, whole=whole, **options
+        )
+        is_item_error = None if raises else _is_pickling_error
+        payloads = submitter.payloads
+        if not options.get("prompt"):  # the program runs while an iterator's input is read
+            payloads = payloads.for_items(items)
+        return Supply(
+            function,
+            results,
+            items,
+            payloads,
+            chunk,
+            is_item_error,
+            choose_chunk_test(whole, chunk),
+        )
+
+    def _apply(self, func: Call, args: Any, kwds: Any, callbacks: Callbacks) -> AsyncResult:
+        future: Future[Any]
+        try:
+            future = self._submitter.submit(func, tuple(args), dict(**kwds))
+        except Exception as error:
+            if not _is_pickling_error(error):
+                raise
+            future = Future()
+            future.set_exception(error)
+        return self._track(AsyncResult(future, *callbacks))
+
+    def _choose_size(self, items: Items) -> int:
+        return min(-(-len(items) // (self._processes * CHUNKS_PER_WORKER)) or 1, COUNT_MAX)
+
+    def _map(
+        self, func: Call, items: Items, size: int, star: bool, progress: Progress, returns: bool
+    ) -> list[Any]:
+        size = size or self._choose_size(items)
+        options = {"star": star, "stop_within": 0 if returns else size, "prompt": bool(progress)}
+        supply = self._supply(func, items, size, not returns, **options)
+        supply.receiver.least = AHEAD_MIN * self._processes
+        supply.receiver.most = AHEAD_MAX * self._processes
+        with open_progress(progress, len(items)) as advance:
+            on_failure = "return" if returns else "finish"
+            return run_map(self._submitter, supply, len(items), advance, on_failure)
+
+    def _map_async(
+        self, func: Call, items: Items, size: int, star: bool, callbacks: Callbacks
+    ) -> AsyncResult:
+        size = size or self._choose_size(items)
+        supply = self._supply(func, items, size, star=star, stop_within=size)
+        future = MapFuture(self._submitter, submit_all(self._submitter, supply))
+        return self._track(AsyncResult(future, *callbacks))
+
+    def _imap(
+        self, func: Call, items: Any, size: int, bound: int,
+        is_ordered: bool, progress: Progress, returns: bool,
+    ) -> ResultIterator:  # fmt: skip
+        supply = self._supply(func, items, size, prompt=True, ordered=is_ordered)
+        supply.receiver.least = AHEAD_MIN * self._processes * size
+        reporting = open_progress(progress, count_known(items))
+        return self._track(ResultIterator(self._submitter, supply, size, bound, reporting, returns))
+
+    def _await_calls(self) -> None:
         for result in list(self._results):
             result.read_done()
         self._submitter.shutdown()
 
-    def terminate(self) -> None:
-        """Cancel the outstanding calls, and interrupt those that have started."""
-        self._running = False
+    def _cancel_calls(self) -> None:
         for result in list(self._results):
             if isinstance(result, ResultIterator):
                 result.stop()
         self._submitter.abandon()
         self._submitter.shutdown(wait=False)
-
-    def __enter__(self) -> Pool:
-        self._check()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.terminate()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _same_pool, (ClusterExecutor(self._submitter), self._processes)
@@ -127,3 +205,9 @@ def _same_pool(executor: ClusterExecutor, processes: int, _limit: int | None = N
     pool = Pool.__new__(Pool)
     pool._open(submitter_of(executor), processes)
     return pool
+
+
+def _is_pickling_error(error: Exception) -> bool:
+    """As in `multiprocessing`, arguments that cannot be pickled fail their result."""
+    kinds = TypeError, AttributeError, ValueError, NotImplementedError, PicklingError
+    return isinstance(error, kinds) and not isinstance(error, DSMError)

@@ -16,13 +16,13 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
-from dsm_native._base.notes import wrap_stop_iteration
+from dsm_native._base.notes import note_input_thread, wrap_stop_iteration
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.tasks.worker_channel import ALL, MISSING, Outcome, Supply
 from dsm_native._tasks.scheduling.maps import _result_or_exception
 from dsm_native._tasks.scheduling.submitter import Submitter
-from dsm_native.exceptions import ClosedError
+from dsm_native.exceptions import ClosedError, DSMError
 
 POLL_S = 0.01
 AHEAD = 1024  # chunks of an iterator that are submitted before their results are taken
@@ -134,6 +134,7 @@ class ResultIterator:
         submitter: Submitter,
         supply: Supply,
         chunk: int,
+        bound: int,
         progress: contextlib.AbstractContextManager[Callable[[int], None] | None],
         returns_exceptions: bool,
     ) -> None:
@@ -143,8 +144,9 @@ class ResultIterator:
             _result_or_exception if returns_exceptions else Submitter.result_of, submitter
         )
         self._submitter, self._map, self._chunk = submitter, supply.receiver, chunk
-        self._map.unread_max = self._map.least  # until the size of a result is known
-        self._ahead = AHEAD * chunk
+        self._ahead = (bound or AHEAD) * chunk
+        self._refill = self._ahead // 2 if not bound else self._ahead - chunk  # unread results
+        self._map.unread_max = min(self._map.least, self._ahead)  # until a result's size is known
         self._changed = threading.Condition()
         self._feeding = True
         self._resume_at = ALL  # the number of results taken that wakes the reading thread
@@ -160,7 +162,7 @@ class ResultIterator:
                     if supply.more:
                         self._wait_for_capacity()
         except BaseException as error:
-            self._end(error)
+            self._end(error if isinstance(error, DSMError) else note_input_thread(error))
             self._submitter.scheduler.poll()  # sends the items that preceded the error
         else:
             self._end(None)
@@ -171,17 +173,19 @@ class ResultIterator:
             is_measured = results.result_bytes >= 0 or self._ahead == ALL
             if is_measured:
                 results.unread_max = self._ahead
-            if results.needs_items():
+            has_space = results.created - results.taken + self._chunk <= self._ahead
+            if has_space and results.needs_items():
                 break
-            if results.created - results.taken >= self._ahead:
-                self._resume_at = results.created - self._ahead // 2
+            if not has_space:
+                self._resume_at = results.created - self._refill
                 if results.taken < self._resume_at:
                     self._changed.wait()
             else:
                 self._resume_at = results.taken + 1
                 # An item that finishes notifies no thread.
                 if not self._changed.wait(POLL_S if is_measured else SLICE_S) and not is_measured:
-                    results.unread_max += self._chunk  # the first items may wait for later ones
+                    # The first items may wait for later ones.
+                    results.unread_max = min(results.unread_max + self._chunk, self._ahead)
         self._resume_at = ALL
 
     def _end(self, failure: BaseException | None) -> None:

@@ -106,6 +106,7 @@ cdef class Sighting:
     cdef readonly object value
     cdef readonly Py_ssize_t count  # of the items that have it
     cdef readonly bint is_pickled   # False if a reducer on the way to it may omit it
+    cdef readonly bint is_internal  # whether it is a part of an object of pandas
     cdef Py_ssize_t last_item
 
 
@@ -117,7 +118,7 @@ cdef class Survey:
     cdef Py_ssize_t item, visits
     cdef object plain_kind  # the latest type that pickles its parts
 
-    cdef int visit(self, object value, int depth, bint is_pickled) except -1:
+    cdef int visit(self, object value, int depth, bint is_pickled, bint is_internal) except -1:
         kind = type(value)
         if kind is int or kind is float or kind is bool or value is None:
             return 0
@@ -128,7 +129,8 @@ cdef class Survey:
         if PyType_Check(value):
             return 0
         self.visits += 1
-        if (kind is not tuple or len(<tuple>value) > CHILDREN_MAX) and self.meet(value, is_pickled):
+        if (kind is not tuple or len(<tuple>value) > CHILDREN_MAX) and self.meet(
+                value, is_pickled, is_internal):
             return 0
         if depth == DEPTH_MAX or self.visits > VISITS_MAX or not PyObject_IS_GC(value):
             return 0
@@ -144,17 +146,19 @@ cdef class Survey:
                 self.plain_kind = kind
             else:
                 is_pickled = False
+                is_internal = is_internal or str(kind.__module__).partition(".")[0] == "pandas"
         for part in parts if len(parts) <= CHILDREN_MAX else parts[:CHILDREN_MAX]:
-            self.visit(part, depth + 1, is_pickled)
+            self.visit(part, depth + 1, is_pickled, is_internal)
         return 0
 
-    cdef bint meet(self, object value, bint is_pickled) except -1:
+    cdef bint meet(self, object value, bint is_pickled, bint is_internal) except -1:
         # Returns whether the object was seen before.
         cdef object address = <size_t><PyObject *>value >> 4  # aligned keys would collide
         cdef Sighting sighting = self.sightings.get(address)
         if sighting is None:
             sighting = self.sightings[address] = Sighting.__new__(Sighting)
             sighting.value, sighting.is_pickled = value, is_pickled
+            sighting.is_internal = is_internal
             sighting.count, sighting.last_item = 1, self.item
             return False
         if sighting.last_item != self.item:
@@ -177,5 +181,5 @@ def find_repeated(items):
             sample += items[start:start + 2]
     for value in sample:
         survey.item, survey.visits = survey.item + 1, 0
-        survey.visit(value, 0, True)
+        survey.visit(value, 0, True, False)
     return len(sample), survey.repeated

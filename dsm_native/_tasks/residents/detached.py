@@ -20,15 +20,17 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native._base.background import run_step
 from dsm_native._base.jobs import describe_other_job
+from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.memory_limit import MemoryLimit
+from dsm_native._base.notes import note_item, wrap_stop_iteration
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.task_settings import TaskSettings
 from dsm_native._base.threads import Thread
-from dsm_native._base.validation import check_count, check_flag
+from dsm_native._base.validation import check_flag
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
-from dsm_native._native.parsing import Count, Duration, as_integer, deadline_of
+from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.values.pickles import call_copying
 from dsm_native._store import attached
 from dsm_native._store.regions.hidden import cached_region
@@ -71,8 +73,9 @@ from dsm_native._tasks.residents.shared_parts import Part
 from dsm_native._tasks.scheduling.callbacks import Calls
 from dsm_native._tasks.scheduling.inputs import Position, fill_inputs, take_futures
 from dsm_native._tasks.shipping.definitions import renew
+from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
 from dsm_native._tasks.shipping.namespaces import name_of
-from dsm_native._tasks.shipping.pickling import pickled, tasks_are_submitted
+from dsm_native._tasks.shipping.pickling import is_importable, pickled, tasks_are_submitted
 from dsm_native._tasks.shipping.sharing import is_mutable
 from dsm_native._values.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
@@ -253,8 +256,8 @@ class _Watcher:
 _watcher_of = PerHandle(_Watcher).get
 
 
-def _refuse_chunks(fn: Any, iterables: tuple[Iterable[Any], ...], chunksize: Any) -> None:
-    if (size := as_integer(chunksize)) and size > 1:
+def _refuse_chunks(fn: Any, iterables: tuple[Iterable[Any], ...], size: int) -> None:
+    if size > 1:
         from dsm_native._tasks.scheduling.chunk_input import has_sharing_chunk
 
         if is_mutable(fn) or has_sharing_chunk(iterables, size):
@@ -373,18 +376,20 @@ class DetachedExecutor(futures.Executor):
             An iterator that yields each result, or raises the task's exception.
 
         Raises:
-            ValueError: If `buffersize` is less than 1.
+            ValueError: If `chunksize` or `buffersize` is less than 1.
         """
-        size = None if buffersize is None else check_count("buffersize", buffersize, 1, 1 << 30)
-        end = deadline_of(timeout)
-        _refuse_chunks(fn, iterables, chunksize)
+        size, end = check_buffersize(buffersize) or None, deadline_of(timeout)
+        _refuse_chunks(fn, iterables, check_chunksize(chunksize))
+        refuse_bound_generators(fn, iterables, is_importable)
         calls = itertools.starmap(functools.partial(self.submit, fn), zip(*iterables, strict=False))
         waiting = deque(itertools.islice(calls, size))
 
         def results() -> Iterator[Result]:
             try:
-                while waiting:
-                    waiting[0].result(None if end is None else max(end - time.monotonic(), 0))
+                for position in itertools.takewhile(lambda _: waiting, itertools.count()):
+                    left = None if end is None else max(end - time.monotonic(), 0)
+                    if (error := waiting[0].exception(left)) is not None:
+                        raise wrap_stop_iteration(note_item(error, position))
                     waiting.extend(itertools.islice(calls, 1 if size else 0))
                     yield waiting.popleft().result()
             finally:

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import Any, ParamSpec, TypeVar
 
+from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.task_settings import TaskSettings, check_settings
-from dsm_native._base.validation import check_count
-from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
+from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._store.attached import reattach_scheduler
 from dsm_native._store.regions.region import Region
 from dsm_native._stored import stably_named
@@ -20,6 +20,8 @@ from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
 from dsm_native._tasks.scheduling.future import TaskFuture
 from dsm_native._tasks.scheduling.maps import buffered_results, results_of, rows_of, start_map
 from dsm_native._tasks.scheduling.submitter import Submitter
+from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
+from dsm_native._tasks.shipping.pickling import is_importable
 from dsm_native.exceptions import UsageError
 
 Params = ParamSpec("Params")
@@ -133,12 +135,11 @@ class ClusterExecutor(futures.Executor):
         Raises:
             ValueError: If `chunksize` or `buffersize` is less than 1.
         """
-        if (chunksize := parse_count("chunksize", chunksize)) < 1:
-            raise ValueError("chunksize must be >= 1.")
-        submitter, end, chunk = self._submitter, deadline_of(timeout), min(chunksize, 1 << 30)
-        if buffersize is not None:
-            buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
-            results = buffered_results(submitter, fn, iterables, end, buffersize, chunk)
+        chunk, bound = check_chunksize(chunksize), check_buffersize(buffersize)
+        submitter, end = self._submitter, deadline_of(timeout)
+        refuse_bound_generators(fn, iterables, is_importable)
+        if bound:
+            results = buffered_results(submitter, fn, iterables, end, bound, chunk)
             next(results)  # submits the first items
             return results
         submitter.check()

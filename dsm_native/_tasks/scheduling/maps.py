@@ -31,6 +31,8 @@ from dsm_native._tasks.scheduling.diverted import diverted_results
 from dsm_native._tasks.scheduling.future import LazyFuture
 from dsm_native._tasks.scheduling.inputs import take_futures
 from dsm_native._tasks.scheduling.outcomes import RemoteTraceback
+from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
+from dsm_native._tasks.shipping.pickling import is_importable
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
 
@@ -372,6 +374,7 @@ def lazy_supply(
     return_exceptions: bool,
 ) -> Supply:
     """Return the supply for `Cluster.map`, which reads a bounded distance ahead."""
+    refuse_bound_generators(function, iterables, is_importable)
     items, star = rows_of(iterables)
     nodes, stop_within = submitter.width, 0 if return_exceptions else ALL
     map_results = MapResults(submitter, nodes, star=star, prompt=prompt, stop_within=stop_within)

@@ -2,13 +2,14 @@
 
 Each worker's copy would repeat the numbers of the others. A global that an initializer or the
 function assigns is sent as a placeholder, which raises the same error if a task draws from it.
+A generator in a closure or a default is refused only by a map of several items.
 """
 
 from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from contextvars import ContextVar
 from functools import partial
 from types import BuiltinMethodType, FunctionType, MethodType
@@ -91,6 +92,38 @@ def replace_generators(function: FunctionType, used: dict[str, Any]) -> dict[str
             raise UsageError(_describe(function, name))
         used = {**used, name: Unsent(_describe(function, name))}
     return used
+
+
+def refuse_bound_generators(
+    function: Any, iterables: Iterable[Any], is_named: Callable[[Any], bool]
+) -> None:
+    """Raise UsageError if a map would copy a generator in a closure or default for several items.
+
+    Args:
+        function: The map's callable.
+        iterables: Its inputs. One without a length counts as long.
+        is_named: Returns whether the workers have a function, which is then not copied.
+    """
+    pending, seen = [function], set()
+    while pending:
+        if (kind := type(value := pending.pop())) is partial:
+            pending += value.func, *value.args, *value.keywords.values()
+        elif kind is MethodType:
+            pending.append(value.__func__)
+        elif kind is FunctionType and value not in seen and not is_named(value):
+            seen.add(value)
+            bound, kinds = [*_list_bound(value)], _list_classes()
+            if any(_is_private(one, kinds) for one in bound) and all(map(_has_several, iterables)):
+                raise UsageError(
+                    f"cannot map {value.__qualname__}() over several items: its closure or a "
+                    "default holds a random generator, whose copies would all draw the same "
+                    "numbers; pass a seed with each item and create the generator from it"
+                )
+            pending += *bound, *map(value.__globals__.get, globals_of(value.__code__))
+
+
+def _has_several(items: Any) -> bool:
+    return not isinstance(items, Sized) or len(items[:2] if type(items) is range else items) > 1
 
 
 def _list_classes() -> tuple[type, ...]:
