@@ -88,7 +88,6 @@ def _reduce_tensor(tensor: Any) -> Any:
         or tensor.layout is not torch.strided
         or tensor.is_quantized
         or tensor.is_nested
-        or vars(tensor)
         or any(getattr(tensor, "names", ()))
     ):
         return tensor.__reduce_ex__(5)
@@ -110,7 +109,9 @@ def _reduce_tensor(tensor: Any) -> Any:
         key = array.data_ptr(), array.numel()
         elements = _elements.setdefault(key, _Elements(_as_writable(numpy.from_dlpack(array))))
     layout = tuple(dense.shape), tuple(order), tuple(tensor.shape)
-    return rebuild_tensor, (elements, tensor.dtype, *layout, tensor.requires_grad)
+    reduction: Any = rebuild_tensor, (elements, tensor.dtype, *layout, tensor.requires_grad)
+    attributes = vars(tensor)  # such as those of `nn.Buffer`
+    return (*reduction, attributes, None, None, rebuild_attributes) if attributes else reduction
 
 
 def _as_writable(array: Any) -> Any:
@@ -157,6 +158,11 @@ def rebuild_tensor(
         step *= max(length, 1)
     tensor = torch.empty(0, dtype=dtype, device="cpu").set_(storage, 0, shape, strides)
     return tensor.requires_grad_(requires_grad)
+
+
+def rebuild_attributes(tensor: Any, attributes: dict[str, Any]) -> None:
+    """Unpickle the attributes of a tensor. Its `__setstate__` expects another kind of state."""
+    vars(tensor).update(attributes)
 
 
 def _copy_to_storage(elements: Any) -> Any:

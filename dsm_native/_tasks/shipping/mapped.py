@@ -244,7 +244,7 @@ def _rebuild_tensor(span: tuple[Any, ...], kind: Any, view: Any, state: dict[str
 
     cls, dtype, requires_grad = kind
     storage = torch.frombuffer(_map(span), dtype=torch.uint8).untyped_storage()
-    tensor = torch.empty(0, dtype=dtype).set_(storage, *view)
+    tensor = torch.empty(0, dtype=dtype, device="cpu").set_(storage, *view)
     tensor = (tensor if cls is torch.Tensor else cls(tensor, False)).requires_grad_(requires_grad)
     vars(tensor).update(state)
     return tensor

@@ -94,4 +94,5 @@ def _rebuild_shared_tensor(source: Any, dtype: Any, layout: Any, requires_grad: 
     finally:
         if isinstance(location, int):
             os.close(location)
-    return torch.empty(0, dtype=dtype).set_(storage, *layout).requires_grad_(requires_grad)
+    tensor = torch.empty(0, dtype=dtype, device="cpu").set_(storage, *layout)
+    return tensor.requires_grad_(requires_grad)

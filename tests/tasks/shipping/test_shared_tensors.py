@@ -80,3 +80,14 @@ def test_every_call_copies_a_batch_and_shares_a_shared_tensor():
     with dsm.Cluster(nodes=1) as cluster, dsm.Pool(cluster=cluster) as pool:
         for batch, shared in pairs:
             check_every_call(cluster, pool, joblib, batch, shared)
+
+
+@pytest.mark.long
+def test_shared_tensors_stay_on_the_cpu_in_a_worker_with_a_default_device(tmp_path):
+    torch = pytest.importorskip("torch")
+    mapped = torch.from_file(str(tmp_path / "mapped"), shared=True, size=2)
+    options = {"initializer": torch.set_default_device, "initargs": ("meta",)}
+    with dsm.Cluster(nodes=1) as cluster, cluster.executor(**options) as executor:
+        for tensor in torch.zeros(2).share_memory_(), mapped:
+            executor.submit(lambda tensor=tensor: tensor.add_(1).sum().item()).result()
+            assert tensor.tolist() == [1, 1]

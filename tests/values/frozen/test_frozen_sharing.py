@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from frozen_calls import Holder, identify, identify_remembered, remember
+from frozen_calls import Holder, identify, identify_array, identify_remembered, remember
 from processes import run
 from small_shm import run_in_small_shm
 
@@ -125,6 +125,19 @@ def test_tensors_are_shared_and_survive_a_write():
     assert weights["weight"].equal(plain.weight)
     batch = torch.utils.data.default_collate([*dsm.freeze([{"x": [1, 2]}, {"x": [3, 4]}])])
     assert [column.tolist() for column in batch["x"]] == [[1, 3], [2, 4]]
+
+
+def test_a_tensor_with_attributes_is_shared_and_retains_them():
+    torch = pytest.importorskip("torch", "2.5")
+    plain = torch.nn.Module()
+    plain.bank = torch.nn.Buffer(torch.arange(100_000), persistent=False)
+    plain.bank.owner = plain
+    for frozen in (first := dsm.freeze(plain)), *pass_by_reference(first):
+        assert frozen.bank.data_ptr() == first.bank.data_ptr()
+        assert isinstance(frozen.bank, torch.nn.Buffer)
+        assert (frozen.bank.owner, frozen.bank.persistent) == (frozen, False)
+    assert identify_array(first.bank.numpy())
+    assert dsm.freeze([plain])[0].bank.equal(plain.bank)
 
 
 def test_arrays_are_read_only_until_they_are_thawed(rows):
