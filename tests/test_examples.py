@@ -30,6 +30,8 @@ PROOFS = {
     ],
     "shared_images": [r"the same as computed by one process: True"],
     "frozen_training": [r"learned height: 3\.00", r"the workers grew by \d MB"],
+    "train_images": [r"accuracy in the last epoch: 100%"],
+    "track_video": [r"240 frames; the object moved from x = 0 to x = 956"],
     "frozen_service": [r"the latest prices: \[10, 10\]", r"300 answers; mixed versions: 0"],
     "frozen_file": [
         r"first start: builds: 1, answer: {'name': 'item7', 'price': 5, 'tags': \['new'\]}",
@@ -197,7 +199,7 @@ def marked(name: str):
 def test_example(name: str, tmp_path: Path) -> None:
     if name == "two_hosts" and ETCD is None:
         pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
-    if name == "frozen_training" and not importlib.util.find_spec("torch"):
+    if "train" in name and not importlib.util.find_spec("torch"):
         pytest.skip("PyTorch is not installed")
     lines = output_of(name, tmp_path).splitlines()
     for proof in PROOFS[name]:

@@ -18,7 +18,7 @@ PUBLISHED_PARTS = (
     *("sync.locks_and_queues", "sync.everyday", "replication.costs", "tasks.pipeline"),
     *("programs.published", "tasks.pool_grid", "tasks.maps", "tasks.resume", "tasks.hosts"),
     *("tasks.hosts_pool", "tasks.pool_scripts", "arrays.frames", "arrays.large_data"),
-    *("arrays.small_pages", "arrays.idle_memory"),
+    *("arrays.small_pages", "arrays.idle_memory", "programs.examples", "tasks.large_items"),
 )
 OUR_SIDES = ("ours", "fork", "forkserver")
 

@@ -34,11 +34,15 @@ GROUPS = {  # the part of each table of programs, and its programs unless it has
     "futures": ("programs.futures", None),
     "published": ("programs.published", None),
     "frozen": ("programs.frozen", None),
+    "training": ("programs.examples", {"train_images"}),
+    "video": ("programs.examples", {"track_video"}),
 }
 HEADLINE_PROGRAMS = (
     ("Numeric programs", "numeric", "fork / joblib", "joblib"),
     ("Maps that repeat a large input", "repeating", "fork / joblib", "joblib"),
     ("Unchanged packages from PyPI", "published", "ours / standard", "The standard library"),
+    ("A training loop on images", "training", "ours / standard", "PyTorch's loader"),
+    ("A video job", "video", "ours / standard", "The standard library"),
 )
 HEADLINE_CALLS = ("`get` of 64 bytes", "`put` of 64 bytes, two replicas", "Named lock, uncontended")
 Column = Callable[[dict], str]
@@ -151,7 +155,7 @@ def format_calls(subjects: list[str], figures: dict) -> str:
 
 def format_range(programs: list[dict], cost: str, sides: str) -> str:
     ratios = [program[cost][sides]["ratio"] for program in programs]
-    return f"{format_factor(min(ratios))} to {format_factor(max(ratios))}"
+    return " to ".join(dict.fromkeys(map(format_factor, (min(ratios), max(ratios)))))
 
 
 def format_headline(figures: dict) -> str:
@@ -209,6 +213,7 @@ BLOCKS: dict[str, Callable[[dict], str]] = {
     "repeating": partial(format_programs, ["repeating"], list_joblib_columns("mpire", "mpire")),
     "uneven": partial(format_programs, ["uneven"], UNEVEN_COLUMNS),
     "standard": partial(format_programs, ["futures", "published"], STANDARD_COLUMNS),
+    "examples": partial(format_programs, ["training", "video"], STANDARD_COLUMNS),
     "frozen": partial(format_programs, ["frozen"], STANDARD_COLUMNS),
     "state": partial(format_calls, ["regions", "caches", "sync", "arrays"]),
     "tasks": partial(format_calls, ["tasks"]),
