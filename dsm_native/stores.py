@@ -78,17 +78,19 @@ class SQLite(_Store):
     The first use creates the table, with the columns key, value and pickled. Numbers, strings and
     bytes are stored as they are, and other values are pickled. Any number of threads and processes
     may use the table, forked ones too. A fork waits for the running statements of other threads,
-    and closes the connections of all stores.
+    and closes the connections of all stores. The program may have its own connections to the file,
+    but must not write through a second copy of SQLite, such as apsw's, during a call of a store.
 
-    A local database is switched to a write-ahead log, so that a writer does not block readers. The
-    log is emptied when it exceeds 16 MiB plus twice the value just stored. On a network file
+    A new local database gets a write-ahead log, so that readers and a writer do not block each
+    other. The log is emptied when it exceeds 16 MiB plus twice the value just stored. An existing
+    database retains its journal mode, and reading it needs no write access. On a network file
     system, the database is switched to a rollback journal. Several hosts may use it at a time only
     if the mount has locks across hosts.
 
     A loop sees the table as it was at its start, and runs in level memory. It copies its remaining
     rows to a temporary file beside the database if the process writes to the file or forks, or if
-    other processes fill the log. On a network file system, it does so at its start. To sort many
-    small rows, SQLite may use the temporary directory.
+    other processes fill the log. Without a log, it does so at its start. It uses the temporary
+    directory instead if that of the database is read-only, and perhaps to sort many small rows.
 
     Args:
         path: The database file.
@@ -99,7 +101,9 @@ class SQLite(_Store):
     Raises:
         UsageError: If an argument is invalid. Also at the first use, if the table exists with other
             columns or in another case. The tables are then unchanged.
-        ForkedError: At each use, if C code forked this process while a store ran a statement.
+        ForkedError: At each use, if C code forked this process while a store ran a statement. Also
+            if it has inherited the program's own connection to a file with a log, and the parent
+            has closed that connection before this process uses the store.
     """
 
     def __init__(self, path: AnyPath, table: str = "objects", *, timeout: Duration = 10.0) -> None:

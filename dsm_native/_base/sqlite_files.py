@@ -1,7 +1,8 @@
 """An SQLite file as this process uses it: its journal, the wait for its locks, and its log's size.
 
-A local file has a write-ahead log. The log's index is shared memory, which two hosts do not have,
-so any other file has a rollback journal. There, a reader blocks writers.
+A new local file gets a write-ahead log, and an existing one retains its journal. The log's index is
+shared memory, which two hosts do not have, so any other file gets a rollback journal. There, a
+reader blocks writers.
 
 `_native/sqlite/connections.pyx` owns the connections. Any thread may call any method.
 """
@@ -29,6 +30,10 @@ LOG_BYTES_MAX = 16 << 20
 _POLL_S = 0.01  # between two reads of the log's size
 _RETRY_S = 0.004  # at most
 _TRIM_PAUSE_S = 1.0
+_BUSY_ADVICE = (
+    "Nothing was changed. Commit the transactions and finish the queries of the program's own "
+    "connections to this file, also before a fork, or pass a longer timeout= to stores.SQLite"
+)
 _LEAVE_LOG = (
     # With this lock, SQLite recovers the log of an earlier release without shared memory.
     "PRAGMA locking_mode=EXCLUSIVE",
@@ -65,8 +70,8 @@ class Database:
 
     def __init__(self, path: str) -> None:
         self._folder, self._log = os.path.dirname(path), path + "-wal"
-        self._has_log = _would_be_local(path)
-        self._pool = Pool(path, () if self._has_log else _LEAVE_LOG)
+        self._is_local = _would_be_local(path)
+        self._pool = Pool(path, self._is_local, () if self._is_local else _LEAVE_LOG)
         self._inode: int | None = None  # of the file that the connections have open
         self._next_poll_time, self._next_trim_time, self._next_trim_bytes = 0.0, 0.0, 0
 
@@ -83,7 +88,7 @@ class Database:
 
     def close_if_replaced(self) -> None:
         """Close the connections to a deleted file, before a new file takes over its log's index."""
-        if not self._has_log:
+        if not self._is_local:
             refresh_path(self._folder)  # another host may also have left a journal or a log
         if self._inode and self._read_inode() != self._inode:
             self._pool.detach_scans()
@@ -96,9 +101,9 @@ class Database:
             return None
 
     def adopt_file(self, timeout: float) -> None:
-        """Note which file is open, and switch a local one to a write-ahead log."""
+        """Note which file is open, and give a local one that is still empty a write-ahead log."""
         self._inode = self._read_inode()
-        if self._has_log:
+        if self._is_local and self.query("PRAGMA page_count", (), timeout) == [(0,)]:
             self.query("PRAGMA journal_mode=WAL", (), timeout)
 
     def query(self, statement: str, values: tuple[Any, ...], timeout: float) -> list[Any]:
@@ -131,7 +136,7 @@ class Database:
 
     def _trim_log(self, values: tuple[Any, ...]) -> None:
         """Empty a large log. SQLite's own checkpoint yields to other calls, and frees no space."""
-        if not self._has_log or (now := time.monotonic()) < self._next_poll_time:
+        if not self._is_local or (now := time.monotonic()) < self._next_poll_time:
             return  # after a `stat`, Linux updates the file's times, which slows the next commit
         self._next_poll_time = now + _POLL_S
         # A large value may stay, because overwriting it is faster than appending the next one.
@@ -146,14 +151,15 @@ class Database:
 
     def scan(self, statement: str, width: int, timeout: float) -> Loop:
         """Return the rows that a query finds now. Reading them takes level memory."""
-        loop = Loop(self, scan := Scan(self._pool, Spool(self._folder, width)))
+        loop = Loop(self, scan := Scan(self._pool, Spool(self._choose_spool_folder(), width)))
         if _retry(timeout, scan.start, statement):
-            if self._has_log:
-                with contextlib.suppress(RuntimeError):  # no thread can start, as at the exit
-                    threads.start_native(_watch_log, self._log, scan)
-            else:
-                scan.detach()
+            with contextlib.suppress(RuntimeError):  # no thread can start, as at the exit
+                threads.start_native(_watch_log, self._log, scan)
         return loop
+
+    def _choose_spool_folder(self) -> str:
+        is_writable = os.access(self._folder, os.W_OK, effective_ids=True)
+        return self._folder if is_writable else os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108
 
 
 class Loop:
@@ -203,8 +209,12 @@ def _retry(timeout: float, call: Callable[..., Result], *arguments: Any) -> Resu
         try:
             return call(*arguments)
         except sqlite3.OperationalError as error:
-            is_busy = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
-            if not is_busy or time.monotonic() - start >= timeout:
+            code = getattr(error, "sqlite_errorcode", 0)
+            # A read-only connection must wait until a writer has rebuilt the log's index.
+            if code & 0xFF != sqlite3.SQLITE_BUSY and code != sqlite3.SQLITE_READONLY_RECOVERY:
+                raise
+            if time.monotonic() - start >= timeout:
+                error.add_note(_BUSY_ADVICE)
                 raise
         # Two connections that leave WAL mode block each other, so their pauses must differ.
         threads.sleep(_RETRY_S * urandom(1)[0] / 255)

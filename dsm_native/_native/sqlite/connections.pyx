@@ -12,13 +12,16 @@
 #    lock, which CPython acquires after the last handler, and closes its connection.
 #
 # A fork by C code bypasses these rules. `_reset_in_child` handles it, and also the fork of a
-# finalizer, which Python 3.11 may run at an allocation within a step.
+# finalizer, which Python 3.11 may run at an allocation within a step. The program's own connections
+# may still cross a fork, which log_guard.pxi makes harmless.
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
+from libc.errno cimport EACCES, EAGAIN, EINVAL, errno
 from libc.stdio cimport SEEK_SET
-from libc.string cimport memset
-from posix.fcntl cimport F_RDLCK, fcntl, flock
-from posix.unistd cimport usleep
+from libc.stdlib cimport atoi
+from libc.string cimport memcmp, memset
+from posix.fcntl cimport F_RDLCK, F_SETLK, F_UNLCK, fcntl, flock
+from posix.unistd cimport pread, usleep
 
 import marshal
 import os
@@ -33,16 +36,16 @@ from sys import is_finalizing
 
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.forks import call_in_child
-from dsm_native.exceptions import ForkedError
+from dsm_native.exceptions import ForkedError, UsageError
 
 cdef extern from "Python.h":
-    enum: F_OFD_SETLKW
+    enum: F_OFD_SETLK, F_OFD_SETLKW
+    bytes PyUnicode_EncodeFSDefault(object text)
     unsigned long PyThread_get_thread_ident() noexcept nogil
 
 cdef enum:
     PAUSE_US = 500
     PAUSES_FOR_FORK = 20  # after these, a step assumes that the fork is waiting for its thread
-    SHARED_LOCK_BYTE = 0x40000002  # the first byte of the readers' lock in SQLite's file format
     VALUE_BYTES = 32  # of a Python object, besides its data
 
 BUSY_S = 0.05
@@ -59,6 +62,8 @@ cdef object idle = []  # the most recently used link is the last
 cdef object in_use = set()  # the links on which a step is working
 cdef object scans = set()  # those that have a link
 cdef bint is_unsafe = False  # whether this process was forked within a step
+
+include "log_guard.pxi"
 
 
 cdef object run_step(Step step, object subject, object first, object second):
@@ -97,11 +102,52 @@ cdef class _Link:
 
     cdef Pool pool
     cdef object connection, cursor
+    cdef _Guard guard  # None for a writable file on a network
+    cdef bint is_read_only  # whether this process lacks write access to the file or its directory
+    cdef bint has_log  # whether the file uses a write-ahead log, which the guard has locked
+    # A reader that cannot create the log reads the file alone. The guard would retain the log of
+    # any writer, so the rows are right if there is still no log after the read.
+    cdef bint skips_log
+
+
+cdef int connect(_Link link, str name) except -1:
+    connection = sqlite3.connect(
+        name, timeout=BUSY_S, isolation_level=None, check_same_thread=False, uri=link.skips_log
+    )
+    if link.connection is not None:
+        link.connection.close()
+    link.connection, link.cursor = connection, connection.cursor()
+    return 0
+
+
+cdef int guard_log(_Link link) except -1:
+    """Lock the log if the file has one. Another connection can switch to a log at any time."""
+    cdef str path = link.pool.path
+    if link.has_log or link.guard is None or not link.guard.lock_log():
+        return 0
+    if link.is_read_only and is_log_missing(path):
+        link.skips_log = True
+        quoted = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")
+        connect(link, f"file:{quoted}?mode=ro&immutable=1")
+    elif link.pool.is_local:
+        try:
+            link.cursor.execute("PRAGMA schema_version").fetchall()  # a read opens the index
+        finally:
+            link.guard.check_index()
+        link.guard.lock_index()
+    link.has_log = True
+    return 0
 
 
 cdef int close_link(_Link link) except -1:
+    cdef _Guard guard = link.guard
     link.cursor.close()
+    if guard is not None:
+        link.guard = None
+        leave_guard(guard)
     link.connection.close()
+    if guard is not None and not guard.users:
+        close_unused_guards()
     return 0
 
 
@@ -135,16 +181,18 @@ cdef class Pool:
 
     Args:
         path: The file's real path.
+        is_local: Whether the file system allows a write-ahead log.
         setup: The statements that each new connection runs first.
     """
 
     cdef readonly str path
+    cdef bint is_local
     cdef tuple setup
     cdef object taken  # the links that steps and scans have
     cdef bint has_burst
 
-    def __init__(self, str path not None, tuple setup not None):
-        self.path, self.setup, self.taken = path, setup, set()
+    def __init__(self, str path not None, bint is_local, tuple setup not None):
+        self.path, self.is_local, self.setup, self.taken = path, is_local, setup, set()
 
     def query(self, statement, values):
         """Return the rows that a statement finds."""
@@ -175,28 +223,37 @@ cdef class Pool:
             run_step(close_idle, self, None, None)
 
     cdef _Link take(self):
-        cdef _Link link
-        for link in idle[::-1]:
-            if link.pool is self and claim_idle(link):
-                self.mark_taken(link)
-                return link
-        link = _Link()
-        link.pool = self
-        # A signal handler may run in here, and even fork. The connection has not read or locked
-        # the file yet, so that is harmless.
-        link.connection = sqlite3.connect(
-            self.path, timeout=BUSY_S, isolation_level=None, check_same_thread=False
-        )
-        link.cursor = link.connection.cursor()
+        cdef _Link link = self.find_idle()
+        cdef bint is_new = link is None
+        if is_new:
+            link = _Link()
+            link.pool = self
+            # A signal handler may run in here, and even fork. The connection has not read or locked
+            # the file yet, so that is harmless.
+            connect(link, self.path)
         self.mark_taken(link)
         try:
-            for statement in self.setup:
-                link.cursor.execute(statement).fetchall()
+            if is_new:
+                folder = self.path.rpartition("/")[0] + "/"
+                link.is_read_only = not (is_writable(self.path) and is_writable(folder))
+                if self.is_local or link.is_read_only:
+                    link.guard = join_guard(self.path)
+            guard_log(link)
+            if is_new and not link.skips_log:
+                for statement in self.setup:
+                    link.cursor.execute(statement).fetchall()
         except BaseException:
             close_link(link)
             self.mark_free(link)
             raise
         return link
+
+    cdef _Link find_idle(self):
+        cdef _Link link
+        for link in idle[::-1]:
+            if link.pool is self and claim_idle(link):
+                return link
+        return None
 
     cdef int mark_taken(self, _Link link) except -1:
         in_use.add(link)
@@ -210,9 +267,17 @@ cdef class Pool:
         in_use.discard(link)
         return 0
 
-    cdef int release(self, _Link link, bint is_complete) except -1:
-        """Make a link idle. Unless `is_complete`, end its statement and roll back."""
+    cdef bint release(self, _Link link, bint is_complete) except -1:
+        """Make a link idle. Unless `is_complete`, end its statement and roll back.
+
+        Returns False if a writer may have changed the file under the link's read.
+        """
+        cdef bint is_valid
         try:
+            is_valid = not (link.skips_log and exists(self.path + "-wal"))
+            if link.skips_log and not (is_valid and is_complete):
+                close_link(link)
+                return is_valid
             if not is_complete:
                 link.cursor.close()
                 link.cursor = link.connection.cursor()
@@ -231,7 +296,7 @@ cdef class Pool:
             for link in idle[:-IDLE_MAX]:
                 if claim_idle(link):
                     close_link(link)
-        return 0
+        return True
 
 
 cdef object query(object pool, object statement, object values):
@@ -241,7 +306,8 @@ cdef object query(object pool, object statement, object values):
         rows = link.cursor.execute(statement, values).fetchall()
         return rows
     finally:
-        link.pool.release(link, rows is not None)
+        if not link.pool.release(link, rows is not None):
+            raise create_busy_error()
 
 
 cdef object change(object pool, object statement, object values):
@@ -355,15 +421,26 @@ cdef class Scan:
     cdef _Link link
     cdef Spool spool
     cdef object lock, error
-    cdef bint is_reading
+    cdef bint is_reading, is_outdated
     cdef readonly object detached  # a queue that gets an item when the transaction ends
 
     def __init__(self, Pool pool not None, Spool spool not None):
         self.pool, self.spool, self.lock, self.detached = pool, spool, RLock(), SimpleQueue()
 
     def start(self, statement):
-        """Run the query and read the first batch. Return whether the scan is still attached."""
-        return run_step(start_scan, self, statement, None)
+        """Run the query, and return whether the scan is still attached.
+
+        Only a scan that uses a write-ahead log stays attached, because it blocks no writer.
+        After an error, it can start again.
+        """
+        if run_step(start_scan, self, statement, None):
+            return True
+        self.detach()
+        if self.is_outdated:
+            self.spool.entries.clear()
+            self.is_outdated, self.error, self.detached = False, None, SimpleQueue()
+            raise create_busy_error()
+        return False
 
     def read_batch(self):
         """Return an iterator over the next rows, or None at the end."""
@@ -394,7 +471,7 @@ cdef object start_scan(object subject, object statement, object _second):
     with scan.lock:
         scan.link = link
         scans.add(scan)
-        return read_ahead(scan, None, None)
+        return read_ahead(scan, None, None) and link.has_log and not link.skips_log
 
 
 cdef object read_ahead(object subject, object _first, object _second):
@@ -438,7 +515,7 @@ cdef object end_scan(object subject, object _first, object _second):
             in_use.add(link)
             scans.discard(scan)
             scan.detached.put(None)
-            scan.pool.release(link, False)
+            scan.is_outdated = not scan.pool.release(link, False)
 
 
 def _prepare_fork():
@@ -467,6 +544,7 @@ def _reset_in_child():
     cdef Scan scan
     cdef _Link link
     forkers.clear()
+    drop_inherited_guards()
     if is_unsafe or in_use or set(callers) - {PyThread_get_thread_ident()}:
         is_unsafe = True
         return
@@ -489,18 +567,11 @@ cdef object lock_as_reader(str path):
 
     A lock of an open file description also excludes this process's own connections.
     """
-    cdef flock lock
-    cdef int number, status
     try:
         file = OwnedDescriptor(os.open(path, os.O_RDONLY))
     except FileNotFoundError:  # SQLite leaves the log of a moved file alone
         return None
-    memset(&lock, 0, sizeof(lock))
-    lock.l_type, lock.l_whence, lock.l_start, lock.l_len = F_RDLCK, SEEK_SET, SHARED_LOCK_BYTE, 1
-    number = file.number
-    with nogil:
-        status = fcntl(number, F_OFD_SETLKW, &lock)
-    if status < 0:
+    if set_lock(file, F_OFD_SETLKW, F_RDLCK, SHARED_LOCK_BYTE):
         raise ForkedError(f"cannot lock {path} to close the connections of the parent process")
     return file
 

@@ -17,6 +17,7 @@ from dsm_native._native.sqlite import connections
 from dsm_native.stores import SQLite
 
 LOG_BYTES = 200_000
+DESCRIPTORS = 5  # of a database, its log and its index, and two for the guard
 KILLED_WRITER = """
 import os, sys, dsm_native as dsm
 (store := dsm.stores.SQLite(sys.argv[1]))["old"] = 1
@@ -48,7 +49,7 @@ def query_elsewhere(path, statement):
 
 def test_stores_of_one_file_share_a_connection_that_closes_with_the_last(tmp_path):
     stores = [SQLite(tmp_path / "db", f"table {number}") for number in range(20)]
-    assert (any(stores), count_descriptors(tmp_path)) == (False, 3)
+    assert (any(stores), count_descriptors(tmp_path)) == (False, DESCRIPTORS)
     stores.clear()
     assert (count_descriptors(tmp_path), os.listdir(tmp_path)) == (0, ["db"])
 
@@ -56,7 +57,7 @@ def test_stores_of_one_file_share_a_connection_that_closes_with_the_last(tmp_pat
 def test_file_that_is_reopened_for_each_call_closes_at_the_next_collection(tmp_path):
     for key in range(20):
         SQLite(tmp_path / "db")[key] = key
-    assert count_descriptors(tmp_path) <= 3
+    assert count_descriptors(tmp_path) <= DESCRIPTORS
     gc.collect()
     assert (count_descriptors(tmp_path), os.listdir(tmp_path)) == (0, ["db"])
 
@@ -72,7 +73,7 @@ def test_idle_connections_of_many_files_are_bounded(tmp_path, monkeypatch):
     for number, store in enumerate(stores):
         store["key"] = number
     assert [store["key"] for store in stores] == list(range(10))
-    assert count_descriptors(tmp_path) == 3 * 4
+    assert count_descriptors(tmp_path) == DESCRIPTORS * 4
 
 
 def test_connections_of_a_burst_close_after_it(tmp_path):
@@ -80,7 +81,7 @@ def test_connections_of_a_burst_close_after_it(tmp_path):
     loops = [iter(store) for _ in range(20)]
     assert count_descriptors(tmp_path) > 40
     assert [*map(list, loops)] == [list(range(100))] * 20
-    assert (len(store), count_descriptors(tmp_path)) == (100, 3)
+    assert (len(store), count_descriptors(tmp_path)) == (100, DESCRIPTORS)
 
 
 def test_new_store_does_not_write_to_a_deleted_file(tmp_path):

@@ -225,7 +225,7 @@ class Text(str):
         in_child(refuse)
         return "text"
 
-pool = connections.Pool(store.path, ())
+pool = connections.Pool(store.path, True, ())
 assert pool.query("SELECT ?", (Text(),)) == [("text",)]
 in_child(write)
 print("done")

@@ -33,6 +33,7 @@ def has_reader(store):
 def store(request, tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "BATCH_BYTES", 1000)
     if request.param == "former":
+        query(tmp_path / "db", "PRAGMA journal_mode=WAL")
         query(tmp_path / "db", f"CREATE TABLE objects {FORMER}")
     return dsm.stores.SQLite(tmp_path / "db")
 
