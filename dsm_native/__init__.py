@@ -350,6 +350,7 @@ _hooks.register("ensure_guard", lambda: _import("_tasks.nodes.lifetimes").ensure
 _hooks.register("start_standby", lambda: _import("_cluster.standby").start_standby)
 _hooks.register("saved caches", lambda: _import("_store.cache.restoring"))
 _hooks.register("saved tasks", lambda: _import("_tasks.residents.restoring"))
+_hooks.register("sent tensors", lambda: _import("_tasks.shipping.sent_tensors").reduce_sent)
 _hooks.register("open", lambda: _import("_cluster.opening").open)
 _hooks.register("manager", lambda: _import("mp").Manager)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)

@@ -37,6 +37,7 @@ ABOVE_THE_CORE = {
     "ConflictError",
     "QueueEmptyError",
     "QueueFullError",
+    "QueueShutDownError",
     "WaitTimeoutError",
     *(
         "MessagesLostError",

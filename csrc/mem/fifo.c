@@ -3,6 +3,7 @@
 
 #include <string.h>
 
+#include "../base/crash.h"
 #include "../os/os_memory_file.h"
 #include "../os/os_mutex_holder.h"
 
@@ -15,7 +16,9 @@
 #define LOCK_SPINS 50u
 #define SLEEPERS_MAX 4096u
 
-_Static_assert(sizeof(dsm_fifo_shm) <= CHUNK_BYTES, "the header takes the place of one chunk");
+_Static_assert(sizeof(dsm_fifo_shm) <= DSM_FIFO_BLOCKS_TABLE &&
+                   DSM_FIFO_BLOCKS_TABLE + sizeof(dsm_blocks_shm) <= CHUNK_BYTES,
+               "the header and the table of blocks take the place of one chunk");
 
 bool dsm_fifo_open(dsm_fifo *fifo, int file, int event, uint64_t capacity) {
   bool is_limited = dsm_os_address_space_left() != UINT64_MAX;
@@ -47,8 +50,16 @@ uint64_t dsm_fifo_length(const dsm_fifo *fifo) {
   }
 }
 
+/* A reservation ends before its message is committed, so this order counts no message twice. */
+static uint64_t count_taken_places(const dsm_fifo *fifo) {
+  uint64_t taken = dsm_fifo_length(fifo);
+  for (uint32_t index = dsm_load_acquire_u32(&fifo->shared->reservation_count); index--;)
+    taken += dsm_load_acquire_u64(&fifo->shared->reservations[index]) != 0;
+  return taken;
+}
+
 bool dsm_fifo_ready(const dsm_fifo *fifo, dsm_fifo_role role) {
-  if (role == DSM_FIFO_PUT) return dsm_fifo_length(fifo) < fifo->shared->capacity;
+  if (role == DSM_FIFO_PUT) return count_taken_places(fifo) < fifo->shared->capacity;
   if (role == DSM_FIFO_GET) return dsm_fifo_length(fifo) > 0;
   uint64_t ended = dsm_load_acquire_u64(&fifo->shared->done_tasks);
   ended += dsm_load_acquire_u64(&fifo->shared->lost_tasks);
@@ -66,6 +77,7 @@ void dsm_fifo_wait(dsm_fifo *fifo, dsm_fifo_role role, uint32_t wait_us) {
   if (dsm_load_relaxed_u32(&signal->sleepers) < SLEEPERS_MAX)
     dsm_fetch_add_relaxed_u32(&signal->sleepers, 1);
   dsm_fence_seq_cst();
+  if (role != DSM_FIFO_JOIN && dsm_fifo_is_shut(fifo)) return;
   if (!dsm_fifo_ready(fifo, role)) dsm_os_word_wait(&signal->word, word, wait_us);
 }
 
@@ -73,7 +85,7 @@ void dsm_fifo_wake(dsm_fifo *fifo, dsm_fifo_role role) {
   dsm_fifo_signal_shm *signal = &fifo->shared->signals[role];
   dsm_fence_seq_cst();
   for (uint32_t sleepers = dsm_load_relaxed_u32(&signal->sleepers); sleepers;) {
-    uint32_t woken = role == DSM_FIFO_JOIN ? sleepers : 1;
+    uint32_t woken = role == DSM_FIFO_JOIN || dsm_fifo_is_shut(fifo) ? sleepers : 1;
     if (!dsm_cas_acq_rel_u32(&signal->sleepers, &sleepers, sleepers - woken)) continue;
     dsm_fetch_add_relaxed_u32(&signal->word, 1);
     dsm_os_word_wake(&signal->word, woken);
@@ -90,13 +102,65 @@ bool dsm_fifo_lock(dsm_fifo *fifo, dsm_fifo_role end, uint32_t wait_ms) {
   }
   if (outcome == DSM_OS_LOCK_BUSY && wait_ms) outcome = dsm_os_mutex_wait(&own->mutex, wait_ms);
   if (outcome == DSM_OS_LOCK_BUSY) return false;
-  if (outcome == DSM_OS_LOCK_OWNER_DIED) dsm_os_mutex_consistent(&own->mutex);
+  if (outcome == DSM_OS_LOCK_OWNER_DIED) {
+    dsm_blocks_drop(fifo->blocks, count_at(fifo, end) + (end == DSM_FIFO_PUT));
+    dsm_os_mutex_consistent(&own->mutex);
+  }
   fifo->cursors[end] = own->positions[count_at(fifo, end) & 1];
   return true;
 }
 
 void dsm_fifo_unlock(dsm_fifo *fifo, dsm_fifo_role end) {
   dsm_os_mutex_unlock(&fifo->shared->ends[end].mutex);
+}
+
+uint64_t dsm_fifo_ticket(const dsm_fifo *fifo, dsm_fifo_role end) {
+  return count_at(fifo, end) + 1;
+}
+
+uint32_t dsm_fifo_reserve(dsm_fifo *fifo) {
+  dsm_fifo_shm *shared = fifo->shared;
+  uint32_t index = 0;
+  while (index < DSM_FIFO_RESERVATIONS && dsm_load_relaxed_u64(&shared->reservations[index]))
+    index++;
+  if (index == DSM_FIFO_RESERVATIONS) return index;
+  if (index >= dsm_load_relaxed_u32(&shared->reservation_count))
+    dsm_store_release_u32(&shared->reservation_count, index + 1);
+  dsm_store_release_u64(&shared->reservations[index], dsm_blocks_self(fifo->blocks));
+  DSM_CRASH_POINT("fifo.reserved");
+  return index;
+}
+
+void dsm_fifo_end_reservation(dsm_fifo *fifo, uint32_t reservation) {
+  if (reservation == DSM_FIFO_RESERVATIONS) return;
+  uint64_t self = dsm_blocks_self(fifo->blocks);
+  dsm_cas_acq_rel_u64(&fifo->shared->reservations[reservation], &self, 0);
+}
+
+bool dsm_fifo_end_dead_reservations(dsm_fifo *fifo) {
+  bool is_found = false;
+  for (uint32_t index = dsm_load_acquire_u32(&fifo->shared->reservation_count); index--;) {
+    dsm_atomic_u64 *word = &fifo->shared->reservations[index];
+    uint64_t holder = dsm_load_acquire_u64(word);
+    is_found |= dsm_blocks_is_dead(fifo->blocks, holder) && dsm_cas_acq_rel_u64(word, &holder, 0);
+  }
+  return is_found;
+}
+
+void dsm_fifo_shut(dsm_fifo *fifo) {
+  dsm_store_release_u32(&fifo->shared->is_shut, 1);
+  dsm_fifo_note_closing(fifo);
+  dsm_fifo_wake(fifo, DSM_FIFO_PUT);
+  dsm_fifo_wake(fifo, DSM_FIFO_GET);
+}
+
+bool dsm_fifo_is_shut(const dsm_fifo *fifo) {
+  return dsm_load_acquire_u32(&fifo->shared->is_shut);
+}
+
+void dsm_fifo_end(dsm_fifo *fifo) {
+  dsm_os_memory_file_discard(fifo->file, CHUNK_BYTES, DSM_BLOCKS_START - CHUNK_BYTES);
+  dsm_blocks_end(fifo->blocks);
 }
 
 bool dsm_fifo_stalled(const dsm_fifo *fifo, dsm_fifo_role end) {
@@ -119,9 +183,12 @@ static uint32_t find_slot(const dsm_fifo_shm *shared, uint64_t chunk, uint32_t h
 static uint32_t assign_slot(const dsm_fifo *fifo, uint64_t chunk) {
   dsm_fifo_shm *shared = fifo->shared;
   uint64_t read_chunks = dsm_load_acquire_u64(&shared->read_chunks);
-  /* A kernel that cannot punch holes has retained the chunks behind the slots. */
+  /* A kernel that cannot punch holes has retained the chunks behind the slots, and has no blocks. */
   if (shared->overflow_end && shared->overflow_end <= read_chunks) {
-    dsm_os_memory_file_truncate(fifo->file, slot_offset(DSM_FIFO_SLOTS));
+    uint64_t start = slot_offset(DSM_FIFO_SLOTS);
+    if (!dsm_os_memory_file_discard(fifo->file, start, shared->overflow_end * CHUNK_BYTES) &&
+        !dsm_load_acquire_u64(&fifo->blocks->shared->count))
+      dsm_os_memory_file_truncate(fifo->file, start);
     shared->overflow_end = 0;
   }
   for (uint32_t slot = 0; slot < DSM_FIFO_SLOTS; slot++) {
@@ -147,7 +214,8 @@ static uint64_t locate_cursor(dsm_fifo *fifo, dsm_fifo_role end) {
 
 bool dsm_fifo_transfer(dsm_fifo *fifo, dsm_fifo_role end, void *data, uint64_t bytes) {
   bool is_put = end == DSM_FIFO_PUT;
-  for (uint8_t *own = data; bytes;) {
+  if (!data) fifo->cursors[end] += bytes;
+  for (uint8_t *own = data; own && bytes;) {
     uint64_t offset = locate_cursor(fifo, end), piece = CHUNK_BYTES - offset % CHUNK_BYTES;
     if (piece > bytes) piece = bytes;
     if (offset < fifo->mapped_bytes) {
@@ -169,6 +237,7 @@ void dsm_fifo_commit(dsm_fifo *fifo, dsm_fifo_role end) {
   uint64_t count = count_at(fifo, end) + 1;
   shared->ends[end].positions[count & 1] = fifo->cursors[end];
   dsm_store_release_u64(&shared->ends[end].count, count);
+  DSM_CRASH_POINT("fifo.committed");
   if (end == DSM_FIFO_PUT) return;
   /* After a kill at this point, the next get frees these chunks too. */
   uint64_t first = dsm_load_relaxed_u64(&shared->read_chunks);
@@ -187,13 +256,22 @@ static bool is_closed_and_drained(const dsm_fifo *fifo) {
   return dsm_load_relaxed_u32(&fifo->shared->is_closing) && !dsm_fifo_length(fifo);
 }
 
-bool dsm_fifo_trim_due(const dsm_fifo *fifo) {
-  uint64_t due_ns = dsm_load_relaxed_u64(&fifo->shared->trim_ns);
+static bool is_due(const dsm_fifo *fifo, const dsm_atomic_u64 *trim_ns) {
+  uint64_t due_ns = dsm_load_relaxed_u64(trim_ns);
   return due_ns && (is_closed_and_drained(fifo) || dsm_os_recent_ns() >= due_ns);
+}
+
+bool dsm_fifo_trim_due(const dsm_fifo *fifo) {
+  return is_due(fifo, &fifo->shared->trim_ns) || is_due(fifo, &fifo->blocks->shared->trim_ns);
 }
 
 void dsm_fifo_trim(dsm_fifo *fifo) {
   dsm_fifo_shm *shared = fifo->shared;
+  if (is_due(fifo, &fifo->blocks->shared->trim_ns)) {
+    for (dsm_fifo_role end = DSM_FIFO_PUT; end <= DSM_FIFO_GET; end++)
+      if (dsm_fifo_lock(fifo, end, 0)) dsm_fifo_unlock(fifo, end); /* which repairs it */
+    dsm_blocks_trim(fifo->blocks, is_closed_and_drained(fifo));
+  }
   if (!dsm_fifo_lock(fifo, DSM_FIFO_PUT, 0)) return;
   uint64_t read_chunks = dsm_load_acquire_u64(&shared->read_chunks), due_ns = 0;
   if (is_closed_and_drained(fifo)) {
@@ -220,7 +298,7 @@ void dsm_fifo_update_event(dsm_fifo *fifo) {
   uint64_t counter;
   dsm_store_relaxed_u32(&fifo->shared->is_polled, 1);
   dsm_fence_seq_cst();
-  if (dsm_fifo_length(fifo))
+  if (dsm_fifo_length(fifo) || dsm_fifo_is_shut(fifo))
     dsm_os_event_set(fifo->event);
   else
     dsm_os_pipe_read(fifo->event, &counter, sizeof counter);

@@ -61,6 +61,14 @@ bool dsm_fifo_finish_task(dsm_fifo *fifo, uint32_t consumer) {
   return true;
 }
 
+void dsm_fifo_discard_task(dsm_fifo *fifo) {
+  dsm_fifo_shm *shared = fifo->shared;
+  uint64_t done = dsm_load_relaxed_u64(&shared->done_tasks);
+  if (done < dsm_load_acquire_u64(&shared->ends[DSM_FIFO_PUT].count))
+    dsm_store_release_u64(&shared->done_tasks, done + 1);
+  notify_joiners(fifo);
+}
+
 uint64_t dsm_fifo_end_lost_tasks(dsm_fifo *fifo) {
   dsm_fifo_shm *shared = fifo->shared;
   if (shared->is_delegated || dsm_fifo_length(fifo)) return 0;

@@ -20,6 +20,8 @@ void dsm_fifo_leave(dsm_fifo *fifo, uint32_t consumer);
 void dsm_fifo_start_task(dsm_fifo *fifo, uint32_t consumer);
 /* Returns false if all tasks are done already. */
 bool dsm_fifo_finish_task(dsm_fifo *fifo, uint32_t consumer);
+/* Follows the commit of a get whose message is dropped. Its task counts as done. */
+void dsm_fifo_discard_task(dsm_fifo *fifo);
 /* Ends the open tasks if all of them belong to killed consumers, and returns their number. */
 uint64_t dsm_fifo_end_lost_tasks(dsm_fifo *fifo);
 /* How often the last open task has ended. A joiner must notice that even if a put follows. */

@@ -2,6 +2,7 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <sys/epoll.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
@@ -13,7 +14,7 @@
 #define HUGE_TARGET_BYTES (4u << 20) /* numpy asks for huge pages from the same size on */
 
 int dsm_os_memory_file_open(void) {
-  return memfd_create("dsm_native", MFD_CLOEXEC);
+  return memfd_create("dsm-messages", MFD_CLOEXEC); /* no task gets "dsm-" files by reference */
 }
 
 void *dsm_os_memory_file_map(int file, uint64_t bytes) {
@@ -55,11 +56,15 @@ static bool keeps_growing(void) {
   return last_kib - first_kib > GROWTH_KIB;
 }
 
-bool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t bytes) {
+void dsm_os_memory_file_prepare(void *target, uint64_t bytes) {
   if (bytes >= HUGE_TARGET_BYTES && !keeps_growing()) {
     uint64_t before = (uintptr_t)target % (uintptr_t)getpagesize();
     madvise((uint8_t *)target - before, before + bytes, MADV_HUGEPAGE);
   }
+}
+
+bool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t bytes) {
+  dsm_os_memory_file_prepare(target, bytes);
   for (uint64_t done = 0; done < bytes;) {
     uint8_t *rest = (uint8_t *)target + done;
     if (!advance(pread(file, rest, bytes - done, (off_t)(offset + done)), &done)) return false;
@@ -71,6 +76,29 @@ bool dsm_os_memory_file_truncate(int file, uint64_t bytes) {
   return ftruncate(file, (off_t)bytes) == 0;
 }
 
-void dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes) {
-  fallocate(file, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)offset, (off_t)bytes);
+bool dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes) {
+  int mode = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE;
+  return fallocate(file, mode, (off_t)offset, (off_t)bytes) == 0;
+}
+
+uint64_t dsm_os_memory_file_identify(int file) {
+  struct stat info;
+  return fstat(file, &info) == 0 ? info.st_ino : 0;
+}
+
+/* An event counter is always writable, and epoll forgets it with its last descriptor. */
+int dsm_os_event_watch(int event) {
+  int watch = epoll_create1(EPOLL_CLOEXEC);
+  struct epoll_event wanted = {.events = EPOLLOUT};
+  if (watch < 0 || epoll_ctl(watch, EPOLL_CTL_ADD, event, &wanted) == 0) return watch;
+  close(watch);
+  return -1;
+}
+
+bool dsm_os_event_is_gone(int watch) {
+  struct epoll_event found;
+  if (watch < 0) return false;
+  bool is_gone = epoll_wait(watch, &found, 1, 0) == 0;
+  close(watch);
+  return is_gone;
 }

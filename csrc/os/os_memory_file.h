@@ -17,9 +17,19 @@ void dsm_os_memory_file_unmap(void *start, uint64_t bytes);
 /* Both transfer all bytes or fail. A write extends the file. */
 bool dsm_os_memory_file_write(int file, uint64_t offset, const void *source, uint64_t bytes);
 bool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t bytes);
+/* Prepares new private memory for a large copy. A read does so by itself. */
+void dsm_os_memory_file_prepare(void *target, uint64_t bytes);
 /* Sets the size, and frees the pages beyond it. */
 bool dsm_os_memory_file_truncate(int file, uint64_t bytes);
-/* Returns the complete pages of the range to the kernel, if that can punch holes. */
-void dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes);
+/* Returns the complete pages of the range to the kernel. False if that cannot punch holes. */
+bool dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes);
+/* The file's inode, or 0 if the descriptor is closed. */
+uint64_t dsm_os_memory_file_identify(int file);
+
+/* Finds out whether the descriptor of an event counter was the last one in any process. Call the
+ * first function, close the descriptor, and pass the result to the second. If in doubt, it was not.
+ */
+int dsm_os_event_watch(int event);
+bool dsm_os_event_is_gone(int watch);
 
 #endif

@@ -21,6 +21,7 @@ Hook: TypeAlias = Literal[
     "ensure_guard",  # starts the process that ends an abandoned cluster
     "start_standby",  # starts the process that saves a write-back cache after a kill
     "saved caches",  # the module that describes caches for a checkpoint
+    "sent tensors",  # reduces a tensor within an item of a queue or the result of a pool
     "saved tasks",  # the module that carries detached tasks through a restart
 ]
 

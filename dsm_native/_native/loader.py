@@ -20,7 +20,7 @@ _BINDINGS = {
     "regions.": "key_lock mirror reader region series transaction",
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",
     "sqlite.": "connections",
-    "tasks.": "call_meter call_queue completion item_pickles lending mailbox object_graph "
+    "tasks.": "blocks call_meter call_queue completion item_pickles lending mailbox object_graph "
     "payload sigterm spool stack_report task_lock watch worker_channel "
     "worker_endpoint",
     "testing.": "detector paxos raft replicas two_phase",

@@ -32,8 +32,6 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
         ctx: Unused, because the queue works with every start method.
     """
 
-    _on_queue_feeder_error: Any  # the standard hook, which prints the traceback
-
     def __init__(self, maxsize: int = 0, *, ctx: Any = None) -> None:
         self._maxsize = UNLIMITED if maxsize <= 0 else operator.index(maxsize)
         self._attach(Fifo(Descriptor(open_memory_file()), Descriptor(open_event()), self._maxsize))
@@ -55,17 +53,17 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
         self._attach(fifo)
 
     def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
-        """Append a copy of an item. If it cannot be pickled, print the error and drop the item.
+        """Append a copy of an item. If it cannot be pickled, raise what `pickle` raises.
 
         Raises:
             queue.Full: If there is no space within `timeout` seconds, or at once without `block`.
                 A producer that is stopped within its own `put` has the same effect.
-            OSError: If the item needs a descriptor, and the process has none left.
+            QueueShutDownError: If the queue is shut down.
             ValueError: If this process has closed the queue.
         """
         if self._closed:
             raise ValueError(f"Queue {self!r} is closed")
-        self._fifo.put(obj, block, timeout, self._on_queue_feeder_error)
+        self._fifo.put(obj, block, timeout)
         self._has_put = True
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
@@ -73,11 +71,23 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
 
         Raises:
             queue.Empty: If there is no item within `timeout` seconds, or at once without `block`.
+                A consumer that is stopped within its own `get` has the same effect.
+            QueueShutDownError: If the queue is shut down, and has no item left.
             ValueError: If this process has closed the queue.
         """
         if self._closed:
             raise ValueError(f"Queue {self!r} is closed")
         return self._fifo.get(block, timeout)
+
+    def shutdown(self, immediate: bool = False) -> None:
+        """End the queue for all processes, and wake those that wait in `put` or `get`.
+
+        From now on, `put` raises `QueueShutDownError`. So does `get` once no item is left.
+
+        Args:
+            immediate: Whether to drop the waiting items. They count as done for `join`.
+        """
+        self._fifo.shut_down(immediate)
 
     def qsize(self) -> int:
         """Return the number of items."""

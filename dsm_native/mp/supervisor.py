@@ -242,8 +242,10 @@ class Supervisor:
     def _free_files(self) -> None:
         self.packer.close()
         # Other children of this process may have inherited the descriptors.
-        for file in (self._calls, *self._results):
-            os.ftruncate(file.fileno(), self.queue.size if file is self._calls else 0)
+        self.queue.free_messages()
+        self._calls.close()
+        for file in self._results:
+            os.ftruncate(file.fileno(), 0)
             file.close()
         with self._lock:
             self._wakeup_writer.close()

@@ -63,7 +63,10 @@ class Program:
     ) -> None:
         """Serve calls in this process. `place` holds the counts and the index of `WorkerEnd`."""
         wrap = self._apply_limits if self.task_timeout or self.memory_limit else None
-        end = WorkerEnd(calls.fileno(), *place, Spool(results.fileno(), start), self.errors, wrap)
+        spool = Spool(results.fileno(), start)
+        # A retry needs unchanged arguments, and a fork at the limit could not make them private.
+        borrows = not (self.retries or self.memory_limit)
+        end = WorkerEnd(calls.fileno(), *place, spool, self.errors, wrap, borrows)
         try:
             self._serve(end)
         except KeyboardInterrupt:

@@ -1,175 +1,72 @@
-"""Sends the batches of a loader's workers as copies of their elements.
+"""Stacks and sends the batches of a loader's workers.
 
-PyTorch's own queue would move each complete storage to a file in /dev/shm.
+PyTorch's own workers stack a batch into a new file in /dev/shm. Here, the default `collate_fn`
+stacks it into a draft: a reused block of the queue, which is then sent without a copy. Any other
+function may retain its batch, so that is stacked in private memory and copied.
 """
 
 from __future__ import annotations
 
-import math
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
-import numpy
 import torch
 from torch.utils import data
 from torch.utils.data._utils.collate import collate_tensor_fn, default_collate_fn_map
 
 from dsm_native._native.upstream import wrap_loader_error
-from dsm_native._native.values import messages
-from dsm_native._values.arrays.shared_views import count_spanned, set_attributes, set_tensor_state
+from dsm_native._values.arrays.tensor_copies import is_dense, reduce_to_copy
 from dsm_native.mp.queues import Queue
 
+_destination: ContextVar[TensorQueue | None] = ContextVar("destination", default=None)
 
-def stack_in_private_memory() -> None:
+
+class TensorQueue(Queue):
+    """A queue that copies the elements of all CPU tensors, even of those in shared memory."""
+
+    def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
+        """Append a copy of an item. A worker replaces an unpicklable batch by its error."""
+        if self._closed:
+            raise ValueError(f"Queue {self!r} is closed")
+        try:
+            self._fifo.put(obj, block, timeout, reduce_to_copy)
+        except Exception:
+            if (worker := data.get_worker_info()) is None:
+                raise
+            self._fifo.put((obj[0], wrap_loader_error(worker.id)), block, timeout, reduce_to_copy)
+
+    def collate(self, function: Callable[[Any], Any], samples: Any) -> Any:
+        """Return a batch that the caller will put into this queue, and then drop."""
+        is_default = function is data.default_collate and all(
+            one is _stack or getattr(one, "__module__", None) == collate_tensor_fn.__module__
+            for one in default_collate_fn_map.values()
+        )
+        token = _destination.set(self if is_default else None)
+        try:
+            return function(samples)
+        finally:
+            _destination.reset(token)
+
+    def create_tensor(self, shape: tuple[int, ...], model: Any) -> Any:
+        """Return a tensor like `model.new_empty(shape)` in a draft, or None."""
+        if type(model) is not torch.Tensor or not model.is_cpu:
+            return None
+        draft = self._fifo.blocks.create_draft(torch.Size(shape).numel() * model.element_size())
+        return None if draft is None else torch.frombuffer(draft, dtype=model.dtype).view(shape)
+
+
+def replace_stacking() -> None:
     """Change PyTorch's documented table, which also reaches a `collate_fn` of the program."""
     if default_collate_fn_map.get(torch.Tensor) is collate_tensor_fn:
         default_collate_fn_map[torch.Tensor] = _stack
 
 
-def _is_dense(tensor: Any) -> bool:
-    return tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_quantized)
-
-
 def _stack(batch: Any, *, collate_fn_map: Any = None) -> Any:
     """As in PyTorch's workers, the result is contiguous and has the first sample's dtype."""
     first = batch[0]
-    if not _is_dense(first):
+    if not is_dense(first):
         return collate_tensor_fn(batch, collate_fn_map=collate_fn_map)
-    return torch.stack(batch, out=first.new_empty((len(batch), *first.shape)))
-
-
-class TensorQueue(Queue):
-    """A queue that copies the elements of CPU tensors, which an ordinary one would share."""
-
-    def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
-        """Append a copy of an item. A worker replaces an unpicklable batch by its error."""
-        try:
-            message: Any = messages.dumps(obj, _reduce)
-        except Exception:
-            if (worker := data.get_worker_info()) is None:
-                raise
-            error = wrap_loader_error(worker.id)
-            message = messages.dumps((obj[0], error), _reduce)
-        stream, *buffers = message if type(message) is list else [message]
-        super().put((stream, [numpy.frombuffer(one, "u1") for one in buffers]), block, timeout)
-
-    def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        """Remove and return the oldest item, whose tensors are private and writable."""
-        stream, buffers = super().get(block, timeout)
-        return messages.loads(stream, [numpy.require(one, requirements="W") for one in buffers])
-
-
-def _reduce(value: Any) -> Any:
-    if torch.is_storage(value):
-        return value.__reduce__()
-    if not isinstance(value, torch.Tensor) or not value.is_cpu:
-        return NotImplemented
-    if (kind := type(value)) is torch.Tensor:
-        if not value.is_leaf:
-            return NotImplemented  # PyTorch's reducer raises the error
-        if _is_dense(value):
-            return _reduce_plain(value)
-    if not _pickles_storage(value):
-        return value.__reduce_ex__(4)
-    plain = torch.Tensor.as_subclass(value, torch.Tensor)
-    if plain.is_quantized:
-        own = plain.clone()
-    elif kind.__reduce_ex__ is torch.Tensor.__reduce_ex__:
-        return _rebuild_subclass, (kind, _pack(plain), value.__getstate__())
-    else:
-        own = _rebuild_tensor(*_pack(plain.detach()))
-    # The class pickles itself, so it gets an equal tensor whose storage has no other elements.
-    twin = own.as_subclass(kind)
-    set_attributes(twin, object.__getstate__(value))
-    if plain.requires_grad:
-        twin.requires_grad = True
-    return twin.__reduce_ex__(4)
-
-
-def _reduce_plain(tensor: Any) -> Any:
-    """The receiver expands any overlaps, so that `view` and in-place operations work."""
-    packed = _pack(tensor)
-    if packed[0].nbytes < tensor.nbytes:
-        return _rebuild_expanded, (packed, torch.empty_like(tensor).stride())
-    return _rebuild_tensor, packed
-
-
-def _pickles_storage(tensor: Any) -> bool:
-    """Return False if the tensor's own pickle consists of plain tensors, or has no elements."""
-    return not (
-        type(tensor).__reduce_ex__ is torch.nn.Parameter.__reduce_ex__
-        or type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
-        or torch.nn.parameter.is_lazy(tensor)
-        or tensor.layout is not torch.strided
-        or tensor.is_nested
-    )
-
-
-def _pack(tensor: Any) -> tuple[Any, ...]:
-    """Return the arguments of `_rebuild_tensor`."""
-    dense, strides = tensor.detach(), None
-    if not dense.is_contiguous():
-        dense, strides = _remove_overlaps(dense)
-    dense = dense.resolve_conj().resolve_neg()
-    if not dense.is_contiguous():
-        dense = dense.clone()  # which keeps a layout without gaps, such as channels-last
-    elements = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
-    layout = tuple(tensor.shape), strides or dense.stride()
-    return elements, tensor.dtype, *layout, tensor.requires_grad
-
-
-def _remove_overlaps(tensor: Any) -> tuple[Any, tuple[int, ...] | None]:
-    """Return the distinct elements of an expanded or unfolded tensor, and its strides within them.
-
-    Any other tensor is returned as it is, without strides.
-    """
-    # Dimensions that step through one evenly spaced run of elements become a single dimension.
-    steps: list[int] = []
-    lengths: list[int] = []
-    runs: dict[int, int] = {}  # by dimension
-    shape, strides = tensor.shape, tensor.stride()
-    for dimension in sorted(range(len(shape)), key=strides.__getitem__):
-        if not (stride := strides[dimension]) or shape[dimension] == 1:
-            continue
-        for run, step in enumerate(steps):
-            if stride % step == 0 and stride // step <= lengths[run]:
-                lengths[run] += (shape[dimension] - 1) * (stride // step)
-                break
-        else:
-            run = len(steps)
-            steps.append(stride)
-            lengths.append(shape[dimension])
-        runs[dimension] = run
-    if steps:  # dilated windows form no such runs, but cover nearly all of their range
-        step = math.gcd(*steps)
-        length = (count_spanned(shape, strides) - 1) // step + 1
-        if length < math.prod(lengths):
-            steps, lengths, runs = [step], [length], dict.fromkeys(runs, 0)
-    if math.prod(lengths) == tensor.numel():
-        return tensor, None
-    inner = [0] * len(shape)
-    for dimension, run in runs.items():
-        inner[dimension] = strides[dimension] // steps[run] * math.prod(lengths[:run])
-    return tensor.as_strided(lengths[::-1], steps[::-1]).contiguous(), tuple(inner)
-
-
-def _rebuild_subclass(kind: type, packed: tuple[Any, ...], state: Any) -> Any:
-    *layout, needs_grad = packed
-    tensor = _rebuild_tensor(*layout).as_subclass(kind)
-    set_tensor_state(tensor, state)
-    if needs_grad:
-        tensor.requires_grad = True  # this calls `__torch_function__`, which may need the state
-    return tensor
-
-
-def _rebuild_expanded(packed: tuple[Any, ...], strides: tuple[int, ...]) -> Any:
-    *layout, needs_grad = packed
-    source = _rebuild_tensor(*layout)
-    return source.new_empty_strided(source.shape, strides).copy_(source).requires_grad_(needs_grad)
-
-
-def _rebuild_tensor(
-    elements: Any, dtype: Any, shape: Any, strides: Any, needs_grad: bool = False
-) -> Any:
-    tensor = torch.empty(0, dtype=dtype, device="cpu")
-    tensor.set_(torch.from_numpy(elements).untyped_storage(), 0, shape, strides)
-    return tensor.requires_grad_(needs_grad)
+    shape, queue = (len(batch), *first.shape), _destination.get()
+    out = None if queue is None else queue.create_tensor(shape, first)
+    return torch.stack(batch, out=first.new_empty(shape) if out is None else out)

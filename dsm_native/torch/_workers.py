@@ -17,14 +17,19 @@ import torch
 from torch.utils import data
 
 from dsm_native._native import upstream
-from dsm_native.torch._batches import TensorQueue, stack_in_private_memory
+from dsm_native.torch._batches import TensorQueue, replace_stacking
 
 
 class Collator:
-    """Calls a `collate_fn` with samples that hold no frozen containers."""
+    """Calls a `collate_fn` with samples that hold no frozen containers.
+
+    Attributes:
+        queue: The queue into which a worker puts its batches, or None.
+    """
 
     def __init__(self, collate: Callable[[Any], Any], is_in_worker: bool) -> None:
         self._collate, self._is_in_worker = collate, is_in_worker
+        self.queue: TensorQueue | None = None
 
     def __call__(self, samples: Any) -> Any:
         """Return the batch."""
@@ -33,7 +38,9 @@ class Collator:
             # Neither stacking nor a queue copies such a sample, and a tensor is never read-only.
             copies_arrays = self._collate is data.default_convert and not self._is_in_worker
             samples = frozen.thaw_samples(samples, numpy.ndarray if copies_arrays else None)
-        return self._collate(samples)
+        if self.queue is None:
+            return self._collate(samples)
+        return self.queue.collate(self._collate, samples)
 
 
 class Context:
@@ -109,5 +116,8 @@ def _run_worker(loop: Callable[..., None], /, *args: Any, **options: Any) -> Non
     from dsm_native._native.frozen import frozen
 
     frozen.separate_equal_arrays()
-    stack_in_private_memory()  # a data set may collate its own batches
+    replace_stacking()  # a data set may collate its own batches
+    queues = [one for one in args if type(one) is TensorQueue]  # of indices, and then of batches
+    for collator in [one for one in args if type(one) is Collator and queues]:
+        collator.queue = queues[-1]
     loop(*args, **options)

@@ -10,11 +10,16 @@
 
 enum { CHUNK_BYTES = 256 << 10, MESSAGE_WORDS = CHUNK_BYTES * 5 / 4 / 8 + 1 };
 
+static dsm_holder holder;
+static dsm_blocks table;
 static dsm_fifo fifo;
 static uint64_t message[MESSAGE_WORDS];
 
 static void create(uint64_t capacity) {
   CHECK(dsm_fifo_open(&fifo, dsm_os_memory_file_open(), -1, capacity));
+  table =
+      (dsm_blocks){(void *)((uint8_t *)fifo.shared + DSM_FIFO_BLOCKS_TABLE), &holder, fifo.file};
+  fifo.blocks = &table;
 }
 
 static void destroy(void) {

@@ -89,6 +89,6 @@ def measure_memory_files():
     total = 0
     for link in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
-            if "memfd:dsm_native" in os.readlink(link):
+            if "memfd:dsm-messages" in os.readlink(link):
                 total += link.stat().st_blocks * 512
     return total

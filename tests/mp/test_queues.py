@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import multiprocessing.queues
 import os
@@ -22,9 +23,9 @@ import numpy as np
 import pytest
 from campaigns import SAMPLED
 from children import child
-from processes import TIMEOUT_S, eventually, run
+from processes import TIMEOUT_S, await_idle, eventually, run
 
-from dsm_native import WorkerLostError, mp
+from dsm_native import QueueShutDownError, WorkerLostError, mp
 
 SEED = int(os.environ.get("DSM_SEED", "46"))
 KILLS = 2000 if os.environ.get("DSM_LONG") else 40
@@ -131,10 +132,10 @@ def test_a_data_loader_uses_the_queues(tmp_path, method):
     assert run_file(tmp_path, LOADER, method) == "dsm_native.mp.queues True\n"
 
 
-def test_an_unpicklable_item_is_reported_and_takes_no_space(capsys):
+def test_an_unpicklable_item_raises_and_takes_no_space():
     queue = mp.JoinableQueue(1)
-    queue.put(lambda: 1)
-    assert "<lambda>" in capsys.readouterr().err
+    with pytest.raises(TypeError, match="lock"):
+        queue.put(threading.Lock())
     queue.join()
     queue.put_nowait(2)
     assert queue.get() == 2
@@ -160,7 +161,8 @@ def test_a_long_backlog_stays_in_order_and_its_memory_is_freed(draw):
     queue, expected, source = mp.Queue(), collections.deque(), draw.randbytes(4 * MIB)
     while backed_bytes(queue) < 160 * MIB:  # more than the slots hold
         start = draw.randrange(MIB)
-        expected.append(slice(start, start + draw.randrange(draw.choice([9, 30_000, 3 * MIB]))))
+        size = draw.randrange(draw.choice([9, 30_000, MIB // 4]))  # too small for a block
+        expected.append(slice(start, start + size))
         queue.put(source[expected[-1]])
         if draw.random() < 0.3:
             assert queue.get() == source[expected.popleft()]
@@ -373,7 +375,7 @@ def test_a_drained_and_closed_queue_returns_its_memory(closes_first):
 
 def test_the_timeout_of_put_holds_behind_a_stopped_producer():
     def produce():
-        item = bytes(8 * MIB)
+        item = [np.zeros(MIB // 8, "u1") for _ in range(64)]  # each is too small for a block
         while True:
             queue.put(item)
             queue.get()
@@ -418,3 +420,108 @@ queue.get().send(refusals > 0)
 print(pipe[1].recv())
 """)
     assert ran.stdout == "True\n", ran.stderr[-2000:]
+
+
+def test_empty_means_that_no_item_waits():
+    def take_all():
+        with contextlib.suppress(Empty):
+            while True:
+                queue.get_nowait()
+        left.put(queue.qsize())
+
+    queue, left = mp.Queue(), mp.Queue()
+    for _ in range(60):
+        queue.put([np.zeros(MIB // 8, "u1") for _ in range(16)])
+    with child(take_all), child(take_all), child(take_all):
+        assert [left.get(timeout=TIMEOUT_S) for _ in range(3)] == [0, 0, 0]
+
+
+class PicklesForever:
+    def __reduce__(self):
+        signal.pause()
+
+
+def test_a_put_takes_its_space_before_it_pickles_and_a_kill_returns_that():
+    queue = mp.Queue(1)
+
+    def is_refused():
+        try:
+            queue.put_nowait(None)
+        except Full:
+            return True
+        return queue.get()
+
+    with child(queue.put, PicklesForever()):
+        eventually(is_refused, "the child has the space")
+    queue.put_nowait(1)
+    assert queue.get() == 1
+
+
+@pytest.mark.parametrize("immediate", [False, True])
+def test_shutdown_wakes_producers_and_ends_the_queue(immediate):
+    queue, items = mp.JoinableQueue(3), [b"small", bytes(100_000), bytes(MIB)]
+    for item in items:
+        queue.put(item)
+    with child(pytest.raises, QueueShutDownError, queue.put, 4) as producer:
+        await_idle(producer.pid)
+        queue.shutdown(immediate)
+        producer.join()
+    assert producer.exitcode == 0
+    for item in [] if immediate else items:
+        assert queue.get() == item
+        queue.task_done()
+    queue.join()
+    for call in (queue.get, queue.get_nowait, lambda: queue.put_nowait(5)):
+        with pytest.raises(QueueShutDownError):
+            call()
+    assert queue.empty()
+    assert backed_bytes(queue) < MIB
+
+
+def test_shutdown_wakes_all_consumers_and_pollers():
+    queue = mp.Queue()
+    reader, consume = queue._reader, (pytest.raises, QueueShutDownError, queue.get)
+    assert wait([reader], 0) == []
+    with child(*consume) as one, child(*consume) as other:
+        await_idle(one.pid, other.pid)
+        queue.shutdown()
+        one.join()
+        other.join()
+    assert one.exitcode == other.exitcode == 0
+    assert wait([reader], 0) == [reader]
+
+
+def test_tensors_outlive_their_producer_and_hold_only_their_own_elements():
+    torch = pytest.importorskip("torch")
+
+    def create_tensors():
+        table = torch.arange(6000.0).reshape(60, 100)
+        return [
+            table[3],
+            table[:4, :4].T,
+            torch.nn.Parameter(table[5]),
+            table[:0],
+            table[1].bfloat16(),
+        ]
+
+    queue = mp.Queue()
+    with child(lambda: queue.put(create_tensors())) as producer:
+        producer.join()
+    for got, sent in zip(queue.get(), create_tensors(), strict=True):
+        assert (type(got), got.requires_grad) == (type(sent), sent.requires_grad)
+        assert got.equal(sent)
+        assert (got.untyped_storage().nbytes(), got.is_shared()) == (got.nbytes, False)
+
+
+def test_a_tensor_that_is_shared_on_purpose_stays_shared_when_it_is_passed_on():
+    torch = pytest.importorskip("torch")
+    there, back = mp.Queue(), mp.Queue()
+
+    def own_a_tensor():
+        there.put(tensor := torch.zeros(3).share_memory_())
+        back.get().add_(1)
+        there.put(tensor.tolist())
+
+    with child(own_a_tensor):
+        back.put(there.get(timeout=TIMEOUT_S))
+        assert there.get(timeout=TIMEOUT_S) == [1, 1, 1]

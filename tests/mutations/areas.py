@@ -74,7 +74,7 @@ AREAS = {
         "tasks/nodes/test_restart_rule.py -k consecutive",
     ),
     "mailboxes": ("c/test_sim_mailbox",),
-    "transport": ("c/test_call_queue", "c/test_fifo"),
+    "transport": ("c/test_call_queue", "c/test_fifo", "c/test_crash_blocks"),
     "scheduler": ("tasks/scheduling/test_attempts.py", "tasks/scheduling/test_task_machine.py"),
     "queues": ("c/test_sim_queue", "c/test_sim_sync", "store/sync/test_queue.py"),
     "listeners": ("store/sync/test_event_loops.py", "store/regions/test_key_wait.py"),

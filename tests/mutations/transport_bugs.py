@@ -48,6 +48,27 @@ BUGS = (
         "return false;",
     ),
     Bug(
+        "the blocks of a killed put or get stay sent",
+        "transport",
+        "mem/fifo.c",
+        "count_at(fifo, end) + (end == DSM_FIFO_PUT)",
+        "0",
+    ),
+    Bug(
+        "the blocks of a killed holder are never emptied",
+        "transport",
+        "mem/blocks.c",
+        "if (dsm_blocks_is_dead(table, state))",
+        "if (!state)",
+    ),
+    Bug(
+        "the end of a queue empties a loan",
+        "transport",
+        "mem/blocks.c",
+        "!(state & HELD) && bytes_of",
+        "bytes_of",
+    ),
+    Bug(
         "a call is forgotten if its worker dies while taking it",
         "transport",
         "mem/call_queue.c",

@@ -1,35 +1,37 @@
 # The binding of csrc/mem/fifo.h: a queue of messages (values/messages.pyx) that needs no cluster.
 #
-# Each part of a message follows a word with its length and flags. No Python code runs while an end
-# is locked, so signal handlers and finalizers may use the queue.
+# Each part of a message follows its word (tasks/blocks.pxd), unless it is in a block. No Python
+# code runs while an end is locked, so signal handlers and finalizers may use the queue.
 cimport cython
-from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndSize
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.bytes cimport PyBytes_AS_STRING
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from dsm_native._native.gil cimport is_long_work
+from dsm_native._native.tasks.blocks cimport (
+    DSM_BLOCK_BYTES_MIN, IS_LAST, Block, Blocks, create_part, describe_part, dsm_atomic_u64,
+    dsm_blocks, dsm_blocks_drop, is_in_block, size_of,
+)
+from dsm_native._native.values.messages cimport dump_pickle, dump_record, loads
 from libc.math cimport INFINITY
 from libc.stdint cimport uint32_t, uint64_t
 
-import errno
-from os import close
 from queue import Empty, Full
 
-from dsm_native._native.values.messages import dumps, loads
+from dsm_native import exceptions
 
 include "../greenlets.pxi"
-include "../values/conversion.pxi"
 
 
 cdef extern from "mem/fifo_tasks.h" nogil:
-    const uint32_t DSM_FIFO_CONSUMERS
-    ctypedef struct dsm_atomic_u64:
-        pass
+    const uint32_t DSM_FIFO_CONSUMERS, DSM_FIFO_RESERVATIONS, DSM_FIFO_BLOCKS_TABLE
     uint64_t dsm_load_acquire_u64(const dsm_atomic_u64 *word)
     ctypedef struct dsm_fifo_shm:
+        uint64_t capacity
         dsm_atomic_u64 lost_tasks
     ctypedef struct dsm_fifo:
         dsm_fifo_shm *shared
+        const dsm_blocks *blocks
+        int event
     ctypedef enum dsm_fifo_role:
         DSM_FIFO_PUT
         DSM_FIFO_GET
@@ -47,6 +49,13 @@ cdef extern from "mem/fifo_tasks.h" nogil:
     bint dsm_fifo_transfer(dsm_fifo *fifo, dsm_fifo_role end, void *data, uint64_t length)
     void dsm_fifo_commit(dsm_fifo *fifo, dsm_fifo_role end)
     void dsm_fifo_unlock(dsm_fifo *fifo, dsm_fifo_role end)
+    uint64_t dsm_fifo_ticket(const dsm_fifo *fifo, dsm_fifo_role end)
+    uint32_t dsm_fifo_reserve(dsm_fifo *fifo)
+    void dsm_fifo_end_reservation(dsm_fifo *fifo, uint32_t reservation)
+    bint dsm_fifo_end_dead_reservations(dsm_fifo *fifo)
+    void dsm_fifo_shut(dsm_fifo *fifo)
+    bint dsm_fifo_is_shut(const dsm_fifo *fifo)
+    void dsm_fifo_end(dsm_fifo *fifo)
     bint dsm_fifo_stalled(const dsm_fifo *fifo, dsm_fifo_role end)
     void dsm_fifo_note_closing(dsm_fifo *fifo)
     bint dsm_fifo_trim_due(const dsm_fifo *fifo)
@@ -58,12 +67,15 @@ cdef extern from "mem/fifo_tasks.h" nogil:
     void dsm_fifo_start_task(dsm_fifo *fifo, uint32_t consumer)
     bint dsm_fifo_finish_task(dsm_fifo *fifo, uint32_t consumer)
     uint64_t dsm_fifo_end_lost_tasks(dsm_fifo *fifo)
+    void dsm_fifo_discard_task(dsm_fifo *fifo)
     uint64_t dsm_fifo_completions(const dsm_fifo *fifo)
 
+cdef extern from "os/os_memory_file.h" nogil:
+    int dsm_os_event_watch(int event)
+    bint dsm_os_event_is_gone(int watch)
+
 cdef enum:
-    IS_LAST = 1
-    IS_BYTES = 2
-    FLAG_BITS = 2
+    UNBOUNDED = 1 << 30  # no queue reaches such a capacity
     SLICE_MS = 100
     LOCK_SLICE_MS = 10
     GREENLET_SLICE_MS = 2
@@ -78,15 +90,6 @@ def open_event():
     return descriptor
 
 
-cdef bint lacks_descriptors(object error) except -1:
-    # `tempfile` reports that lack as a missing directory.
-    try:
-        close(open_event())
-    except OSError:
-        return True
-    return error.errno in (errno.EMFILE, errno.ENFILE)
-
-
 cdef inline double now_ms() noexcept:
     return dsm_os_monotonic_ns() / 1e6
 
@@ -98,6 +101,7 @@ cdef inline double find_deadline(bint block, object timeout) except? -1:
 
 
 @cython.final
+@cython.no_gc  # a collector would close the descriptors before `__dealloc__` has used them
 cdef class Fifo:
     """A mapped FIFO. It retains the objects that own its memory file and its event counter.
 
@@ -106,13 +110,24 @@ cdef class Fifo:
 
     cdef dsm_fifo fifo
     cdef readonly object file, event
+    cdef readonly Blocks blocks
 
     def __cinit__(self, file, event, uint64_t capacity=0):
         self.file, self.event = file, event
         if not dsm_fifo_open(&self.fifo, file.fileno(), event.fileno(), capacity):
             PyErr_SetFromErrno(OSError)
+        self.blocks = Blocks(file.fileno(), DSM_FIFO_BLOCKS_TABLE)
+        self.fifo.blocks = &self.blocks.account.table
 
     def __dealloc__(self):
+        # A retained array keeps the file alive, so the last process frees the rest of it.
+        cdef int watch
+        if self.blocks is not None:
+            if self.blocks.is_used() and self.blocks.has_file():
+                watch, self.event = dsm_os_event_watch(self.fifo.event), None
+                if dsm_os_event_is_gone(watch):
+                    dsm_fifo_end(&self.fifo)
+            self.blocks.close()
         dsm_fifo_close(&self.fifo)
 
     def __reduce__(self):
@@ -136,38 +151,51 @@ cdef class Fifo:
                 dsm_fifo_trim(&self.fifo)
 
     cdef bint wait(self, dsm_fifo_role end, double deadline) except -1:
-        cdef double left_ms
+        # Returns whether the end is ready. A shutdown also ends the wait.
+        cdef double left_ms, check_ms = 0
         while True:
             self.trim_if_due()
             if dsm_fifo_ready(&self.fifo, end):
                 return True
+            if dsm_fifo_is_shut(&self.fifo):
+                return dsm_fifo_ready(&self.fifo, end)
             left_ms = deadline - now_ms()
+            check_ms = check_ms or now_ms() + SLICE_MS
+            if end == DSM_FIFO_PUT and not (left_ms > 0 and now_ms() < check_ms):
+                check_ms = 0
+                if dsm_fifo_end_dead_reservations(&self.fifo):
+                    continue
             if not left_ms > 0:
                 return False
             self.sleep(end, left_ms)
 
     cdef bint lock(self, dsm_fifo_role end, double deadline=INFINITY) except -1:
-        # As in the standard queue, a busy consumer can cause Empty, but a busy producer never Full.
+        # Only a stopped holder makes this fail.
         cdef bint is_locked = dsm_fifo_lock(&self.fifo, end, 0)
-        if not is_locked and end == DSM_FIFO_PUT and deadline == 0:
+        if not is_locked and deadline == 0:
             deadline = now_ms() + STALL_MS
         while not is_locked:
             PyErr_CheckSignals()
             with nogil:
                 is_locked = dsm_fifo_lock(&self.fifo, end, LOCK_SLICE_MS)
-            if not now_ms() < deadline and (
-                    end == DSM_FIFO_GET or dsm_fifo_stalled(&self.fifo, end)):
+            if not now_ms() < deadline and dsm_fifo_stalled(&self.fifo, end):
                 break
         return is_locked
 
-    cdef bint lock_when_ready(self, dsm_fifo_role end, double deadline) except -1:
-        while self.wait(end, deadline):
-            if not self.lock(end, deadline):
-                break
+    cdef int lock_when_ready(self, dsm_fifo_role end, double deadline) except -1:
+        while self.wait(end, deadline) and self.lock(end, deadline):
             if dsm_fifo_ready(&self.fifo, end):
-                return True
+                return 0
             dsm_fifo_unlock(&self.fifo, end)
-        return False
+        return self.refuse(end)
+
+    cdef int refuse(self, dsm_fifo_role end) except -1:
+        if dsm_fifo_is_shut(&self.fifo) and end == DSM_FIFO_PUT:
+            raise exceptions.QueueShutDownError("cannot put an item: the queue is shut down")
+        if dsm_fifo_is_shut(&self.fifo) and not dsm_fifo_length(&self.fifo):
+            raise exceptions.QueueShutDownError(
+                "cannot get an item: the queue is shut down, and has none left")
+        raise Full if end == DSM_FIFO_PUT else Empty
 
     cdef int transfer(self, dsm_fifo_role end, void *data, uint64_t length) except -1:
         cdef bint ok
@@ -181,22 +209,20 @@ cdef class Fifo:
         return 0
 
     cdef int write_part(self, object part, bint is_last) except -1:
-        cdef uint64_t word = <uint64_t>len(part) << FLAG_BITS | (IS_LAST if is_last else 0)
-        if type(part) is bytes or type(part.obj) is bytes:
-            word |= IS_BYTES
+        cdef uint64_t word = describe_part(part) | (IS_LAST if is_last else 0)
         self.transfer(DSM_FIFO_PUT, &word, sizeof(word))
+        if is_in_block(word):
+            return 0
         return self.transfer(DSM_FIFO_PUT, <void *>PyBytes_AS_STRING(part) if type(part) is bytes
-                             else PyMemoryView_GET_BUFFER(part).buf, word >> FLAG_BITS)
+                             else PyMemoryView_GET_BUFFER(part).buf, size_of(word))
 
     cdef object read_part(self, uint64_t *word):
+        cdef char *target
         self.transfer(DSM_FIFO_GET, word, sizeof(uint64_t))
-        cdef uint64_t length = word[0] >> FLAG_BITS
-        if word[0] & IS_BYTES:
-            part = PyBytes_FromStringAndSize(NULL, length)
-            self.transfer(DSM_FIFO_GET, PyBytes_AS_STRING(part), length)
-        else:
-            part = PyByteArray_FromStringAndSize(NULL, length)
-            self.transfer(DSM_FIFO_GET, PyByteArray_AS_STRING(part), length)
+        if is_in_block(word[0]):
+            return self.blocks.expect(word[0])
+        part = create_part(word[0], &target)
+        self.transfer(DSM_FIFO_GET, target, size_of(word[0]))
         return part
 
     cdef int notify(self, dsm_fifo_role end) except -1:
@@ -213,7 +239,7 @@ cdef class Fifo:
         self.trim_if_due()
 
     def update_event(self):
-        """From now on, keep the event counter readable while there is a message."""
+        """From now on, keep the event counter readable while a get would not wait."""
         self.lock(DSM_FIFO_PUT)
         dsm_fifo_update_event(&self.fifo)
         dsm_fifo_unlock(&self.fifo, DSM_FIFO_PUT)
@@ -222,52 +248,105 @@ cdef class Fifo:
         """Return whether there is a message, after waiting at most `timeout` seconds."""
         return self.wait(DSM_FIFO_GET, find_deadline(True, timeout))
 
-    def put(self, value, bint block, timeout, on_error):
-        """Append the value, or raise Full. If pickling fails, call `on_error(error, value)`."""
+    def put(self, value, bint block, timeout, override=None):
+        """Append the value, or raise Full. `override` is that of `dumps`."""
         cdef double deadline = find_deadline(block, timeout)
-        cdef Py_ssize_t index
-        if not self.wait(DSM_FIFO_PUT, deadline):  # before any reducer has an effect
-            raise Full
-        message, error, interruption = convert(dumps, value)
-        if error is not None or interruption is not None:
-            dsm_fifo_wake(&self.fifo, DSM_FIFO_PUT)  # another producer can use the space
-            if interruption is not None:
-                raise interruption
-            if isinstance(error, OSError) and lacks_descriptors(error):
-                raise error  # the item is valid, and its consumer would wait forever
-            try:
-                raise error
-            except Exception:  # the standard hook prints the exception that is being handled
-                on_error(error, value)
-            return
-        cdef list parts = [message] if type(message) is bytes else message
-        if not self.lock_when_ready(DSM_FIFO_PUT, deadline):
-            raise Full
+        cdef uint32_t reservation = DSM_FIFO_RESERVATIONS
+        if dsm_fifo_is_shut(&self.fifo) or not self.wait(DSM_FIFO_PUT, deadline):
+            self.refuse(DSM_FIFO_PUT)
         try:
-            for index in range(len(parts)):
-                self.write_part(parts[index], index == len(parts) - 1)
-            dsm_fifo_commit(&self.fifo, DSM_FIFO_PUT)
+            message = dump_record(value, override)
+            if type(message) is bytes and len(<bytes>message) < DSM_BLOCK_BYTES_MIN:
+                self.lock_when_ready(DSM_FIFO_PUT, deadline)
+                self.append([message])
+                return
+            # A put that is refused must neither copy a buffer, nor let a reducer export anything.
+            if self.fifo.shared.capacity < UNBOUNDED:
+                self.lock_when_ready(DSM_FIFO_PUT, deadline)
+                reservation = dsm_fifo_reserve(&self.fifo)
+                dsm_fifo_unlock(&self.fifo, DSM_FIFO_PUT)
+            if message is None:
+                message = dump_pickle(value, override)
+            parts = self.blocks.place(message, True)
+            if reservation == DSM_FIFO_RESERVATIONS:
+                self.lock_when_ready(DSM_FIFO_PUT, deadline)
+            elif not self.lock(DSM_FIFO_PUT, deadline):
+                self.refuse(DSM_FIFO_PUT)
+            dsm_fifo_end_reservation(&self.fifo, reservation)
+            reservation = DSM_FIFO_RESERVATIONS
+            self.append(parts)
+        except BaseException:
+            dsm_fifo_end_reservation(&self.fifo, reservation)
+            dsm_fifo_wake(&self.fifo, DSM_FIFO_PUT)  # another producer can use the space
+            raise
+
+    cdef int append(self, list parts) except -1:
+        # Commits a message, and unlocks the producers' end.
+        cdef Py_ssize_t index
+        cdef bint is_shut = dsm_fifo_is_shut(&self.fifo)
+        try:
+            if not is_shut:
+                for index in range(len(parts)):
+                    self.write_part(parts[index], index == len(parts) - 1)
+                for part in parts:
+                    if type(part) is Block:
+                        (<Block>part).send(dsm_fifo_ticket(&self.fifo, DSM_FIFO_PUT))
+                dsm_fifo_commit(&self.fifo, DSM_FIFO_PUT)
         finally:
             dsm_fifo_unlock(&self.fifo, DSM_FIFO_PUT)
-        self.notify(DSM_FIFO_GET)
+        return self.refuse(DSM_FIFO_PUT) if is_shut else self.notify(DSM_FIFO_GET)
 
     def get(self, bint block, timeout, uint32_t consumer=DSM_FIFO_CONSUMERS):
         """Remove and return the oldest value, or raise Empty. A consumer starts a task with it."""
-        cdef uint64_t word
-        cdef list buffers = []
-        if not self.lock_when_ready(DSM_FIFO_GET, find_deadline(block, timeout)):
-            raise Empty
+        cdef uint64_t ticket, word = 0
+        cdef Py_ssize_t index
+        cdef list parts = []
+        self.lock_when_ready(DSM_FIFO_GET, find_deadline(block, timeout))
         try:
-            stream = self.read_part(&word)
             while not word & IS_LAST:
-                buffers.append(self.read_part(&word))
+                parts.append(self.read_part(&word))
+            ticket = dsm_fifo_ticket(&self.fifo, DSM_FIFO_GET)
             dsm_fifo_start_task(&self.fifo, consumer)
             dsm_fifo_commit(&self.fifo, DSM_FIFO_GET)
+            for part in parts:
+                if type(part) is Block:
+                    (<Block>part).claim(ticket)
         finally:
             dsm_fifo_unlock(&self.fifo, DSM_FIFO_GET)
         self.notify(DSM_FIFO_PUT)
+        part = None
+        for index in range(len(parts)):
+            if type(parts[index]) is Block:
+                parts[index] = (<Block>parts[index]).deliver(True)
         self.trim_if_due()
-        return loads(stream, buffers)
+        stream = parts.pop(0)
+        return loads(stream, parts)
+
+    def shut_down(self, bint is_immediate):
+        """Refuse further puts, and wake both ends. `is_immediate` also drops the messages."""
+        self.lock(DSM_FIFO_PUT)
+        dsm_fifo_shut(&self.fifo)
+        dsm_fifo_unlock(&self.fifo, DSM_FIFO_PUT)
+        if is_immediate:
+            self.lock(DSM_FIFO_GET)
+            try:
+                while dsm_fifo_length(&self.fifo):
+                    self.skip_message()
+            finally:
+                dsm_fifo_unlock(&self.fifo, DSM_FIFO_GET)
+        self.notify(DSM_FIFO_GET)
+        self.note_closing()
+
+    cdef int skip_message(self) except -1:
+        cdef uint64_t word = 0, ticket = dsm_fifo_ticket(&self.fifo, DSM_FIFO_GET)
+        while not word & IS_LAST:
+            self.transfer(DSM_FIFO_GET, &word, sizeof(word))
+            if not is_in_block(word):
+                dsm_fifo_transfer(&self.fifo, DSM_FIFO_GET, NULL, size_of(word))
+        dsm_fifo_commit(&self.fifo, DSM_FIFO_GET)
+        dsm_blocks_drop(self.fifo.blocks, ticket)
+        dsm_fifo_discard_task(&self.fifo)
+        return 0
 
     def enter(self):
         """Return this process's number as a consumer of tasks."""

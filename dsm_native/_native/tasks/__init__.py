@@ -12,6 +12,7 @@ Modules:
     task_lock         the lock that makes these steps atomic without the GIL
     call_queue        both ends of the queue of a pool in `dsm_native.mp`
     spool             the large messages of such a queue
+    blocks            the large buffers of such a queue or of an `mp.Queue`, lent to a receiver
     call_meter        counts and times of a function's calls
     stack_report      a worker's stack, for its owner to read
     watch             detection of changes within objects

@@ -29,6 +29,7 @@ cdef enum:
     FULL_RING_US = 1000
     GREENLET_POLL_US = 2000
 
+cdef uint64_t CALL_TICKETS = 1ULL << 61  # above all serials
 cdef object run_bytecode = None if HAS_GIL else eval("lambda: None", {})
 
 
@@ -50,9 +51,9 @@ cdef class PendingCall:
     cdef Py_ssize_t first_item, item_count
     cdef Py_ssize_t further_chunks  # of a bundle, after its first
     cdef object value      # its error, unless a worker has sent the outcome
-    cdef object message    # the encoded call unless it is in `block`, later the encoded outcome
+    cdef object message    # the encoded call unless it is in `span`, later the encoded outcome
     cdef object held       # the shared memory and managed objects to which the call refers
-    cdef Block block
+    cdef Span span
     cdef uint64_t serial, size, held_bytes
     cdef uint64_t paced_size  # of its encoded outcome, if the pacer counts that
     cdef uint64_t slowest_ns  # its running time, if no call so far took longer
@@ -85,7 +86,7 @@ cdef bytes stream_of(object message):
 
 cdef inline uint64_t measure_outcome(const dsm_call_outcome *outcome) noexcept:
     if outcome.record.codec == IN_SPOOL:
-        return (<const Block *>outcome.payload).size
+        return (<const Span *>outcome.payload).total
     return outcome.record.bytes
 
 
@@ -144,6 +145,8 @@ cdef class OwnerEnd(QueueEnd):
         self.attach(descriptor, workers, slots)
         dsm_call_queue_init(&self.queue)
         self.result_spools, self.errors = result_spools, errors
+        for spool in result_spools:
+            (<Spool?>spool).blocks = self.blocks
         self.retries, self.pid = retries, getpid()
         self.jobs, self.calls, self.free_slots = {}, [None] * slots, list(range(slots))
         self.backlog, self.unposted, self.arrivals = deque(), deque(), deque()
@@ -335,7 +338,7 @@ cdef class OwnerEnd(QueueEnd):
             call = self.settle(call, False)
             call.blames_item = True
             return self.fail(call, error)
-        self.free_block(call)
+        self.free_span(call)
         call.message, call.held, call.held_bytes = encoded
         stream = stream_of(call.message)
         if len(stream) < SHORT_MESSAGE_BYTES and "multiprocessing.resource_sharer" in modules:
@@ -343,7 +346,7 @@ cdef class OwnerEnd(QueueEnd):
                 call.held_bytes += AHEAD_BYTES
         self.unposted.append(call)
         self.post()
-        if call.block.size > AHEAD_BYTES and type(call.function) is FunctionType:
+        if call.span.total > AHEAD_BYTES and type(call.function) is FunctionType:
             if isinstance(call.job, StreamJob) and not (call.is_isolated and call.item_count > 1):
                 if is_bare_data(call.request[2]):
                     call.request = None  # a stream's large input would be in memory twice
@@ -359,13 +362,13 @@ cdef class OwnerEnd(QueueEnd):
             call = self.unposted.popleft()
             try:
                 payload = pack(dsm_call_queue_calls(&self.queue), self.call_spool, call.message,
-                               &call.block, &record)
+                               &call.span, CALL_TICKETS + self.posted, &record)
             except (OSError, MemoryError) as error:
                 self.vacate(call)
                 self.fail(call, error)
                 continue
             self.pending_bytes -= call.size
-            size = call.block.size or record.bytes
+            size = call.span.total or record.bytes
             call.size = size + call.held_bytes
             self.pending_bytes += call.size
             self.posted += 1
@@ -377,22 +380,23 @@ cdef class OwnerEnd(QueueEnd):
             is_posted = dsm_call_queue_post(&self.queue, &record, payload)
             if not is_posted:
                 self.unposted.appendleft(call)
-            if call.block.size:
+            if call.span.size:
                 call.message = None
             if not is_posted:
                 break
             self.bytes_sent += size
         return 0
 
-    cdef void free_block(self, PendingCall call) noexcept:
-        if call.block.size:
+    cdef void free_span(self, PendingCall call) noexcept:
+        if call.span.size:
             self.spooled_ns = dsm_os_recent_ns()
-            self.call_spool.discard_if_huge(&call.block)
-            self.call_spool.free(call.block.offset)
-            call.block.size = 0
+            self.call_spool.discard_if_huge(&call.span)
+            self.call_spool.free(call.span.offset)
+            dsm_blocks_drop(&self.blocks.account.table, call.span.ticket)
+            call.span.size = call.span.total = 0
 
     cdef int vacate(self, PendingCall call) except -1:
-        self.free_block(call)
+        self.free_span(call)
         self.pending_bytes -= call.size
         self.calls[call.slot] = call.message = None
         self.free_slots.append(call.slot)
@@ -553,8 +557,15 @@ cdef class OwnerEnd(QueueEnd):
                     self.is_pacing = not self.overtake(call.job, measure_outcome(&outcome))
                     return None if self.is_pacing else self.arrivals[0]
                 self.admit(call, &outcome)
-            dsm_call_queue_consume(&self.queue, &outcome)
+            self.consume(&outcome)
         return None
+
+    cdef void consume(self, const dsm_call_outcome *outcome) noexcept:
+        # An early outcome shares its ticket with the next ones, and the last one follows it.
+        cdef uint8_t kind = outcome.record.kind
+        if kind != DSM_CALL_EARLY_RESULT and kind != DSM_CALL_EARLY_ERROR:
+            dsm_blocks_drop(&self.blocks.account.table, outcome.record.serial)
+        dsm_call_queue_consume(&self.queue, outcome)
 
     cdef bint is_due(self, PendingCall call, const dsm_call_outcome *outcome) except -1:
         cdef Job job = call.job
@@ -630,12 +641,12 @@ cdef class OwnerEnd(QueueEnd):
         call.kind, call.blames_item = kind, True
         call.success = kind == DSM_CALL_RESULT or kind == DSM_CALL_EARLY_RESULT
         try:
-            call.message = unpack(spool, &outcome.record, outcome.payload)
+            call.message = unpack(spool, &outcome.record, outcome.payload, True)
         except (OSError, MemoryError) as error:
             call.success, call.value = False, error
         if outcome.record.codec == IN_SPOOL:
             self.spooled_ns = dsm_os_recent_ns()
-            spool.discard_if_huge(<const Block *>outcome.payload)
+            spool.discard_if_huge(<const Span *>outcome.payload)
         self.arrivals.append(call)
         return 0
 
@@ -658,7 +669,7 @@ cdef class OwnerEnd(QueueEnd):
             call = self.calls[outcome.record.serial % self.queue.slots]
             if call is not None and call.serial == outcome.record.serial:
                 self.admit(call, &outcome)
-            dsm_call_queue_consume(&self.queue, &outcome)
+            self.consume(&outcome)
             count -= 1
         dsm_call_queue_notify(&self.queue)
         return 0
@@ -929,6 +940,8 @@ cdef class OwnerEnd(QueueEnd):
                     is_idle, self.spooled_ns = True, 0  # small calls do not need that memory
                 if is_idle:
                     self.call_spool.trim()
+                if dsm_blocks_trim_due(&self.blocks.account.table) and not self.is_stopped:
+                    dsm_blocks_trim(&self.blocks.account.table, False)
             if is_idle:
                 self.trim_heap(self.bytes_sent + self.bytes_received)
 
@@ -990,7 +1003,7 @@ cdef class OwnerEnd(QueueEnd):
             if call.request is None or self.is_stopped or not (
                     "multiprocessing.resource_sharer" in modules or "torch" in modules):
                 return True
-            message = self.call_spool.read(&call.block) if call.block.size else call.message
+            message = self.call_spool.read(&call.span, False) if call.span.size else call.message
         if not call.settled and is_single_use(stream_of(message)):
             encoded, error, _ = self.dump(call)
             if error is not None:
@@ -998,7 +1011,7 @@ cdef class OwnerEnd(QueueEnd):
             message, held = encoded[0], (encoded[1], call.held)
             with cython.critical_section(self):
                 if self.calls[call.slot] is call:
-                    self.free_block(call)
+                    self.free_span(call)
                     call.message, call.held = message, held
         return True
 
@@ -1051,3 +1064,17 @@ cdef class OwnerEnd(QueueEnd):
         self.wake_feeder()
         self.wake_bounded_streams()
         dsm_call_queue_stop(&self.queue)
+
+    @cython.critical_section
+    def free_messages(self):
+        """Free the calls and the blocks of a stopped queue whose workers have exited.
+
+        Results that the program has got stay as they are.
+        """
+        cdef int file = self.blocks.account.table.file
+        if self.blocks.is_used():
+            dsm_os_memory_file_discard(file, self.size, DSM_BLOCKS_START - self.size)
+            dsm_blocks_end(&self.blocks.account.table)
+        else:
+            dsm_os_memory_file_truncate(file, self.size)
+        self.blocks.close()

@@ -1,8 +1,11 @@
 # The two ends of a call queue (csrc/mem/call_queue.h), which carries the calls of `dsm_native.mp`.
 #
 # A call is the tuple (mode, function, args, kwargs), serialized as one value. A short message is
-# the payload of its record. Any other is in its sender's spool, and the payload names the block.
+# the payload of its record. Any other is in its sender's spool, and the payload names the span.
 # A bundle of chunks has their size in place of `kwargs`.
+#
+# Both directions share the blocks of the queue's file. The ticket of an outcome is the serial of
+# its call, and a call's message has one of its own. The owner drops both when they are outdated.
 # cython: auto_pickle=False
 cimport cython
 from cpython.buffer cimport PyBUF_WRITE
@@ -17,7 +20,11 @@ from dsm_native._native.core cimport (
     uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.free_threading cimport HAS_GIL
-from dsm_native._native.tasks.spool cimport Block, Spool
+from dsm_native._native.tasks.blocks cimport (
+    DSM_BLOCKS_START, DSM_BLOCKS_TABLE_ALIGNMENT, Blocks, dsm_blocks_drop, dsm_blocks_end,
+    dsm_blocks_shm, dsm_blocks_trim, dsm_blocks_trim_due,
+)
+from dsm_native._native.tasks.spool cimport Span, Spool
 from dsm_native._native.values.messages cimport dumps, loads
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t
@@ -55,6 +62,8 @@ cdef extern from "os/os_heap.h" nogil:
 cdef extern from "os/os_memory_file.h" nogil:
     void *dsm_os_memory_file_map(int file, uint64_t size) noexcept
     void dsm_os_memory_file_unmap(void *start, uint64_t size) noexcept
+    cbool dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t size) noexcept
+    cbool dsm_os_memory_file_truncate(int file, uint64_t size) noexcept
 
 # mailbox.pxd also declares the rings, but a module that uses it imports the cluster's handle.
 cdef extern from "mem/call_queue.h" nogil:
@@ -133,7 +142,7 @@ cdef enum:
     MODE_PARCEL   # function(args, buffers of the message) loads the call (mp/parcels.py)
 
 cdef enum:
-    IN_SPOOL = 1  # the codec of a record whose payload is a Block
+    IN_SPOOL = 1  # the codec of a record whose payload is a Span
     IDLE_US = 1_000_000  # after this time without calls, spools return their memory
     TRIM_BYTES = 8 << 20  # of messages, after which an idle process also trims its heap
 
@@ -149,19 +158,22 @@ include "call_bundles.pxi"
 
 
 cdef class QueueEnd:
-    """The mapping of a queue, its gauges and its cursors. The rest of its file holds calls."""
+    """The mapping of a queue, its gauges, cursors and blocks. Its file also holds the calls."""
 
     cdef dsm_call_queue queue
     cdef Gauge *gauges
     cdef dsm_atomic_u64 *cursors
     cdef Spool call_spool
+    cdef Blocks blocks
     cdef const volatile uint32_t *is_original  # 0 in a forked child
-    cdef readonly uint64_t size
+    cdef uint64_t size
     cdef uint64_t trimmed_at  # the bytes that had been moved at the last trim of the heap
 
     cdef int attach(self, int descriptor, uint32_t workers, uint32_t slots) except -1:
         cdef uint64_t gauges_offset = (dsm_call_queue_bytes(workers, slots) + 63) // 64 * 64
-        self.size = gauges_offset + workers * sizeof(Gauge) + slots * sizeof(dsm_atomic_u64)
+        cdef uint64_t end = gauges_offset + workers * sizeof(Gauge) + slots * sizeof(dsm_atomic_u64)
+        cdef uint64_t table_offset = end + -end % DSM_BLOCKS_TABLE_ALIGNMENT
+        self.size = table_offset + sizeof(dsm_blocks_shm)
         self.queue.workers, self.queue.slots = workers, slots
         self.queue.oldest = PyMem_Calloc(workers, sizeof(dsm_call_outcome))
         self.is_original = dsm_os_fork_flag_open()
@@ -173,6 +185,7 @@ cdef class QueueEnd:
         self.gauges = <Gauge *>(<char *>self.queue.shared + gauges_offset)
         self.cursors = <dsm_atomic_u64 *>&self.gauges[workers]
         self.call_spool = Spool(descriptor, self.size)
+        self.blocks = self.call_spool.blocks = Blocks(descriptor, table_offset)
         return 0
 
     cdef void trim_heap(self, uint64_t moved_bytes) noexcept:
@@ -196,25 +209,25 @@ cdef bint is_found(dsm_status status) except -1:
     return status == DSM_OK
 
 
-cdef const void *pack(dsm_mailbox_ring_shm *ring, Spool spool, object message, Block *block,
-                      dsm_record_shm *record) except NULL:
-    # Describes the message in a record and returns the payload. A block with a size is reused.
-    cdef Block written
+cdef const void *pack(dsm_mailbox_ring_shm *ring, Spool spool, object message, Span *span,
+                      uint64_t ticket, dsm_record_shm *record) except NULL:
+    # Describes the message in a record and returns the payload. A span with a size is reused.
+    cdef Span written
     memset(record, 0, sizeof(dsm_record_shm))
     record.kind = DSM_CALL_REQUEST
-    if not block.size:
+    if not span.size:
         if type(message) is bytes and dsm_call_queue_fits(ring, len(<bytes>message)):
             record.bytes = len(<bytes>message)
             return PyBytes_AS_STRING(message)
-        spool.write(message, &written)
-        block[0] = written
-    record.codec, record.bytes = IN_SPOOL, sizeof(Block)
-    return block
+        spool.write(message, &written, ticket)
+        span[0] = written
+    record.codec, record.bytes = IN_SPOOL, sizeof(Span)
+    return span
 
 
-cdef object unpack(Spool spool, const dsm_record_shm *record, const void *payload):
+cdef object unpack(Spool spool, const dsm_record_shm *record, const void *payload, bint claims):
     if record.codec == IN_SPOOL:
-        return spool.read(<const Block *>payload)
+        return spool.read(<const Span *>payload, claims)
     return PyBytes_FromStringAndSize(<const char *>payload, record.bytes)
 
 

@@ -18,12 +18,13 @@ cdef class WorkerEnd(QueueEnd):
         result_spool: Its spool.
         errors: Converts failures to the exceptions that the caller gets (mp/errors.py).
         wrap: Wraps the function of each call, or is None.
+        borrows: Whether a call may use its large arguments in place. It then cannot run again.
     """
 
     cdef Spool result_spool
     cdef object errors, wrap, after_import
     cdef object receipt  # of the definitions that the current call has brought by value, or None
-    cdef object unread  # for each block of the spool: the end of its record, and its offset
+    cdef object unread  # for each span of the spool: the end of its record, and its offset
     cdef object sharing  # for each unread result with descriptors: the end of its record, its size
     cdef object sharer   # the object of `multiprocessing` that holds those descriptors, or None
     cdef dsm_mailbox_ring_shm *ring
@@ -31,23 +32,25 @@ cdef class WorkerEnd(QueueEnd):
     cdef object stacks
     cdef uint64_t serial, checked_ns, moved_bytes, sharing_bytes
     cdef uint32_t worker
+    cdef bint borrows
     cdef bint is_near_limit  # whether the last result must be read before the next call starts
 
     def __init__(self, int descriptor, uint32_t workers, uint32_t slots, uint32_t worker,
-                 Spool result_spool not None, errors, wrap):
+                 Spool result_spool not None, errors, wrap, bint borrows):
         cdef dsm_record_shm record
         cdef const uint8_t *payload
         self.attach(descriptor, workers, slots)
         self.worker, self.result_spool, self.errors, self.wrap = worker, result_spool, errors, wrap
         self.ring, self.unread = dsm_call_queue_outcomes(&self.queue, worker), deque()
         self.gauge, self.sharing = &self.gauges[worker], deque()
+        self.borrows, result_spool.blocks = borrows, self.blocks
         self.stacks = open_stack_report(self.gauge)
         result_spool.backed_end = result_spool.start + SPOOL_BYTES  # by an earlier process
         cdef uint64_t position = dsm_mailbox_ring_head(self.ring)
         while dsm_mailbox_ring_next(self.ring, &position, &record, &payload) == DSM_OK:
             if record.codec == IN_SPOOL:  # an earlier process in this place has left it
-                result_spool.occupy(<const Block *>payload)
-                self.unread.append((position, (<const Block *>payload).offset))
+                result_spool.occupy(<const Span *>payload)
+                self.unread.append((position, (<const Span *>payload).offset))
 
     def watch_signals(self):
         """Report stacks and Ctrl-C. Call this again after the program may have set handlers."""
@@ -113,11 +116,11 @@ cdef class WorkerEnd(QueueEnd):
     cdef bint is_far_ahead(self) except -1:
         cdef uint64_t size = 0
         cdef Py_ssize_t index
-        self.free_read_blocks()
+        self.free_read_spans()
         if self.sharing_bytes > SHARING_BYTES or (self.is_near_limit and self.result_spool.count):
             return True
         for index in range(self.result_spool.count):
-            size += self.result_spool.blocks[index].size
+            size += self.result_spool.spans[index].total
         return self.result_spool.count > 1 and size > UNREAD_BYTES
 
     cdef bint is_needed(self) except -1:
@@ -132,9 +135,9 @@ cdef class WorkerEnd(QueueEnd):
     cdef int run(self, const dsm_record_shm *record, const void *payload) except -1:
         cdef Py_ssize_t earlier_holds = len(borrowed)
         if record.codec == IN_SPOOL:
-            self.moved_bytes += (<const Block *>payload).size
+            self.moved_bytes += (<const Span *>payload).total
         try:
-            request = self.load(unpack(self.call_spool, record, payload))
+            request = self.load(unpack(self.call_spool, record, payload, self.borrows))
         except self.errors.caught as error:
             value = self.errors.for_task(self.errors.for_unreadable_message(error))
             return self.reply(DSM_CALL_UNREADABLE, value)
@@ -254,27 +257,27 @@ cdef class WorkerEnd(QueueEnd):
         cdef bint is_early = kind == DSM_CALL_EARLY_RESULT or kind == DSM_CALL_EARLY_ERROR
         cdef bint success = kind == DSM_CALL_RESULT or kind == DSM_CALL_EARLY_RESULT
         cdef dsm_record_shm record
-        cdef Block block = Block(0, 0, 0)
+        cdef Span span = Span(0, 0, 0, 0, 0)
         cdef const void *payload
         if not self.is_original[0]:
             _exit(0)  # the call has forked, and its child has also returned
         cdef uint64_t spent = enter_phase(self.gauge, REPLYING)
         if spent > self.gauge.slowest_ns:
             self.gauge.slowest_ns, self.gauge.slowest_serial = spent, self.serial
-        self.free_read_blocks()
+        self.free_read_spans()
         cdef uint64_t last_key = self.read_sharer_key()
         try:
             override = None if self.receipt is None else self.receipt.result_reducer
             message = dumps(value if success else (offset, value), override, True)
             self.check_memory(self.result_spool.measure(message))
-            payload = pack(self.ring, self.result_spool, message, &block, &record)
+            payload = pack(self.ring, self.result_spool, message, &span, self.serial, &record)
         except self.errors.caught as error:
             if success:
                 kind = DSM_CALL_EARLY_ERROR if is_early else DSM_CALL_ERROR
             if self.errors.is_out_of_descriptors(error):
                 upstream.close_shared_descriptors(last_key)  # no process will fetch them
             message = dumps((offset, self.errors.for_unsent_result(error, value)))
-            payload = pack(self.ring, self.result_spool, message, &block, &record)
+            payload = pack(self.ring, self.result_spool, message, &span, self.serial, &record)
         record.kind, record.serial = kind, self.serial
         if not dsm_call_queue_finish(&self.queue, self.serial):
             _exit(1)  # the call has expired, and the owner is about to kill this process
@@ -284,9 +287,9 @@ cdef class WorkerEnd(QueueEnd):
                 return 0
             with nogil:
                 dsm_os_pause(FULL_RING_US)
-        if block.size:
-            self.moved_bytes += block.size
-            self.unread.append((dsm_mailbox_ring_tail(self.ring), block.offset))
+        if span.size:
+            self.moved_bytes += span.total
+            self.unread.append((dsm_mailbox_ring_tail(self.ring), span.offset))
         if self.read_sharer_key() != last_key:
             self.sharing.append((dsm_mailbox_ring_tail(self.ring), len(stream_of(message))))
             self.sharing_bytes += len(stream_of(message))
@@ -295,13 +298,14 @@ cdef class WorkerEnd(QueueEnd):
     cdef int check_memory(self, uint64_t size) except -1:
         # Each worker may create a result and have two unread ones, while the owner copies one.
         cdef bint is_repeated = self.is_near_limit
-        self.is_near_limit = self.result_spool.lacks_memory(size, 3 * self.queue.workers + 1)
+        self.is_near_limit = self.blocks.lacks_memory(size, 3 * self.queue.workers + 1)
         if not self.is_near_limit:
             return 0
         cdef uint64_t copies = 1 + self.has_rival(is_repeated)
-        if self.result_spool.lacks_memory(size, copies):
+        if self.blocks.lacks_memory(size, copies):
             self.result_spool.trim()
-            if self.result_spool.lacks_memory(size, copies):
+            dsm_blocks_trim(&self.blocks.account.table, True)
+            if self.blocks.lacks_memory(size, copies):
                 self.errors.report_memory_limit(size)
         return 0
 
@@ -328,7 +332,7 @@ cdef class WorkerEnd(QueueEnd):
             self.sharer = upstream.find("multiprocessing.resource_sharer:_resource_sharer")
         return getattr(self.sharer, "_key", 0)
 
-    cdef int free_read_blocks(self) except -1:
+    cdef int free_read_spans(self) except -1:
         while self.sharing_bytes and self.sharing[0][0] <= dsm_mailbox_ring_head(self.ring):
             self.sharing_bytes -= self.sharing.popleft()[1]
         while self.unread and self.unread[0][0] <= dsm_mailbox_ring_head(self.ring):

@@ -3,6 +3,9 @@
 # A message is a record if possible. Otherwise it is a pickle at Python's default protocol, with the
 # reducers of `ForkingPickler`. Either way, the elements of large arrays stay outside the stream.
 # Protocol 4 has no opcode for that, so a pickle calls `find_buffer`. Messages are never stored.
+#
+# One meaning differs: an item or a result carries the elements of a CPU tensor, which PyTorch's
+# reducer would leave with the sender (_tasks/shipping/sent_tensors.py).
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_FromStringAndSize
@@ -18,7 +21,7 @@ from contextvars import ContextVar
 from functools import partial
 from multiprocessing import reduction
 
-from dsm_native._native import upstream
+from dsm_native._native import hooks, upstream
 from dsm_native._native.values.generators import generator_reducers
 from dsm_native._native.values.hold import Hold, reduce_argument, reduce_result
 from dsm_native._native.values.indexes import index_reducers
@@ -30,7 +33,7 @@ cdef enum:
 cdef object ForkingPickler = reduction.ForkingPickler, Pickler = pickle.Pickler
 cdef object PickleBuffer = pickle.PickleBuffer, pickle_loads = pickle.loads
 cdef int PROTOCOL = pickle.DEFAULT_PROTOCOL
-cdef dict dispatch_table = copyreg.dispatch_table
+cdef dict dispatch_table = copyreg.dispatch_table, modules = sys.modules
 cdef object reducers = upstream.find("multiprocessing.reduction:ForkingPickler._extra_reducers")
 cdef object current_buffers = ContextVar("buffers")  # of the pickle that is being loaded
 cdef object ndarray = None, create_scalar = None
@@ -130,6 +133,40 @@ cdef class Output:
         reference = _BufferReference((len(self.buffers) - 1, is_read_only))
         return ndarray, (array.shape, dtype, reference, 0, None, order)
 
+    def reduce_arrow_buffer(self, buffer):
+        """Reduce the memory of an Arrow array, which its own reducer copies into the stream."""
+        if buffer.size < BUFFER_BYTES_MIN or not getattr(buffer, "is_cpu", True):
+            return buffer.__reduce_ex__(PROTOCOL)
+        self.buffers.append(buffer)
+        reference = _BufferReference((len(self.buffers) - 1, not buffer.is_mutable))
+        return modules["pyarrow"].py_buffer, (reference,)
+
+
+@cython.final
+@cython.internal
+cdef class TensorOverride:
+    """A `reducer_override` that handles the tensors and storages which an earlier one leaves."""
+
+    cdef object earlier
+    cdef tuple kinds
+    cdef bint is_result
+
+    def __call__(self, value):
+        reduced = NotImplemented if self.earlier is None else self.earlier(value)
+        if reduced is NotImplemented and issubclass(type(value), self.kinds):
+            return hooks.resolve("sent tensors")(value, self.is_result)
+        return reduced
+
+
+cdef object add_tensor_override(object override, bint is_result):
+    torch = upstream.find_imported("torch")
+    if not hasattr(torch, "UntypedStorage"):
+        return override
+    cdef TensorOverride added = TensorOverride.__new__(TensorOverride)
+    added.earlier, added.is_result = override, is_result
+    added.kinds = torch.Tensor, torch.UntypedStorage
+    return added
+
 
 class _OverridablePickler(pickle.Pickler):
     __slots__ = ("reducer_override",)
@@ -150,6 +187,8 @@ cdef object create_pickler(Output output, int protocol, object override, bint is
         table = scalar_reducers.copy()
         table[ndarray] = output.reduce_array
         table.update(index_reducers())
+    if "pyarrow" in modules and hasattr(arrow := modules["pyarrow"], "ResizableBuffer"):
+        table[arrow.Buffer] = table[arrow.ResizableBuffer] = output.reduce_arrow_buffer
     if lent is not None:  # a pool's call, unlike a result or an item of a queue
         table.update(generator_reducers())
     table.update(dispatch_table)
@@ -160,6 +199,8 @@ cdef object create_pickler(Output output, int protocol, object override, bint is
     adapt = getattr(copies, "adapt_reducers", None)
     if adapt is not None:
         adapt(table, output.reduce_array, is_result, override is not None)
+    if lent is None and "torch" in modules:
+        override = add_tensor_override(override, is_result)
     kind = Pickler if override is None else _OverridablePickler
     pickler = kind(output, protocol, True, check_buffer if protocol >= 5 else None)
     if override is not None:
@@ -219,19 +260,37 @@ cpdef object dumps(object value, object override=None, bint is_result=False, che
     `check_buffer` is called with each `PickleBuffer`, and must return True. `lent` receives the
     holds of managed objects, which the caller must retain until the message has been loaded.
     """
+    message = dump_record(value, override)
+    if message is None:
+        return dump_pickle(value, override, is_result, check_buffer, lent)
+    return message
+
+
+cdef inline object join_parts(object stream, list buffers):
+    return [stream, *[PickleBuffer(one).raw() for one in buffers]] if buffers else stream
+
+
+cdef object dump_record(object value, object override):
+    # The first half of `dumps`, which runs no reducer. Returns None if the value needs the second.
+    cdef list buffers = []
+    if is_customized() or (override is not None and expects_shared_arrays):
+        return None
+    stream = dump_message(value, reducers, PROTOCOL, buffers, BUFFER_BYTES_MIN)
+    if stream is None or (override is not None and b"ndarray" in stream):
+        return None
+    return join_parts(stream, buffers)
+
+
+cdef object dump_pickle(object value, object override, bint is_result=False, check_buffer=None,
+                        list lent=None):
     global expects_shared_arrays
     cdef list buffers = []
     if is_customized():
         return pickle_customized(value, override, check_buffer)
-    stream = None
-    if override is None or not expects_shared_arrays:
-        stream = dump_message(value, reducers, PROTOCOL, buffers, BUFFER_BYTES_MIN)
-    if stream is None or (override is not None and b"ndarray" in stream):
-        buffers.clear()
-        stream = pickle_value(value, buffers, override, is_result, check_buffer, lent)
-        if override is not None:
-            expects_shared_arrays = b"arrays.shared_views" in stream
-    return [stream, *[PickleBuffer(one).raw() for one in buffers]] if buffers else stream
+    stream = pickle_value(value, buffers, override, is_result, check_buffer, lent)
+    if override is not None:
+        expects_shared_arrays = b"arrays.shared_views" in stream
+    return join_parts(stream, buffers)
 
 
 cpdef object loads(object stream, object buffers=None):

@@ -2,8 +2,8 @@
 
 `is_shared()` does not show intent, because a `DataLoader` delivers every batch in shared memory.
 The creator of the memory does, and PyTorch puts its pid into the name of the file. A tensor stays
-shared if this process or an ancestor created the memory, or if a task received it as shared. Any
-other tensor was sent here by another process, and tasks get a copy.
+shared if this process or an ancestor created the memory, or if it has arrived as shared
+through this package. Any other tensor was sent here by another process, and is copied.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dsm_native._tasks.shipping.inheritance import Descriptor
 from dsm_native.exceptions import UsageError
 
 _FILE_NAME = re.compile(r"/torch_(\d+)_")
-_senders: set[int] = set()  # the creators of the tensors that tasks have received as shared
+_senders: set[int] = set()  # the creators of the tensors that have arrived as shared
 
 
 @functools.lru_cache(maxsize=1)
@@ -32,6 +32,19 @@ def is_shared_on_purpose(file: str) -> bool:
     """Return False for the file of a tensor that another process has sent to this one."""
     found = _FILE_NAME.search(file)
     return found is None or int(found[1]) in _senders or int(found[1]) in _lineage(os.getpid())
+
+
+def record_arrival(file: str) -> None:
+    """Record that a tensor in this file has arrived as shared on purpose."""
+    _senders.update(map(int, _FILE_NAME.findall(file)))
+
+
+def name_file(storage: Any) -> str:
+    """Return the file of a storage in PyTorch's shared memory, or "" if it maps another file."""
+    location = upstream.locate_storage(storage)
+    if not isinstance(location, int):
+        return os.fsdecode(location[1])
+    return os.readlink(f"/proc/self/fd/{location}") if location >= 0 else ""
 
 
 def find_borrowed_storage(value: Any) -> Any:
@@ -68,15 +81,11 @@ def reduce_shared_tensor(value: Any) -> Any:
             "storage interface is unknown; pass tensor.clone()"
         )
     storage = value.untyped_storage()
+    if not (file := name_file(storage)) or not is_shared_on_purpose(file):
+        return None
     location: Any = upstream.locate_storage(storage)
-    if not isinstance(location, int):
-        file = os.fsdecode(location[1])
-    elif location < 0:  # a mapped file
-        return None
-    else:
-        file, location = os.readlink(f"/proc/self/fd/{location}"), Descriptor(location)
-    if not is_shared_on_purpose(file):
-        return None
+    if isinstance(location, int):
+        location = Descriptor(location)
     layout = value.storage_offset(), tuple(value.shape), value.stride()
     source = location, storage.nbytes(), file
     return _rebuild_shared_tensor, (source, value.dtype, layout, value.requires_grad)
@@ -86,7 +95,7 @@ def _rebuild_shared_tensor(source: Any, dtype: Any, layout: Any, requires_grad: 
     import torch
 
     location, size, file = source
-    _senders.update(map(int, _FILE_NAME.findall(file)))
+    record_arrival(file)
     if isinstance(location, Descriptor):
         location = location.detach()
     try:

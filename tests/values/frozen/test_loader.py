@@ -293,3 +293,33 @@ def test_a_loader_that_accelerate_has_prepared_runs_in_a_default_container():
             assert [(batch.is_shared(), batch.max()) for batch in epoch] == [(False, 100)]
     """
     assert run_in_small_shm(source) == ""
+
+
+LARGE_BATCHES = """
+import numpy, torch
+from dsm_native.torch import DataLoader
+
+samples = [{"image": numpy.full((3, 96, 96), n, "f4"), "id": n} for n in range(100)]
+retained = []
+
+def collate_and_retain(samples):
+    assert all(batch["image"][0].min() == batch["id"][0] for batch in retained)
+    retained.append(torch.utils.data.default_collate(samples))
+    return retained[-1]
+
+for collate in (None, collate_and_retain):
+    options = {"collate_fn": collate, "multiprocessing_context": "fork"}
+    loader = DataLoader(samples, 8, num_workers=2, **options)
+    some = []
+    for number, batch in enumerate(loader):
+        assert batch["image"].equal(batch["id"].view(-1, 1, 1, 1).expand(-1, 3, 96, 96).float())
+        batch["image"].fill_(-number)
+        some += [(number, batch["image"])] * (number % 3 == 0)
+    assert all(image.eq(-number).all() for number, image in some)
+    print(len(some))
+"""
+
+
+def test_large_batches_belong_to_the_loop_even_if_the_collate_fn_retains_them():
+    ran = run(LARGE_BATCHES)
+    assert ran.stdout == "5\n5\n", ran.stderr
