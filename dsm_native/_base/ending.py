@@ -25,21 +25,23 @@ _ASKED, _HOLDING, _RELEASING = range(3)
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.0003, 0.02
 
 
-def _set_lock(handle: Handle, number: int, is_set: bool) -> None:
+def set_lock(handle: Handle, number: int, is_set: bool) -> None:
+    """Take or release a shared lock of the control segment."""
     with contextlib.suppress(DSMError, OSError):  # it has stopped, or the descriptor was closed
         file_lock(
             handle.descriptor, F_OFD_SETLK, fcntl.F_RDLCK if is_set else fcntl.F_UNLCK, number
         )
 
 
-def _has_lock(handle: Handle, number: int) -> bool:
+def has_lock(handle: Handle, number: int) -> bool:
+    """Return whether another process holds a lock of the control segment."""
     try:
         return not handle.closed and is_locked(handle.descriptor, number)
     except (DSMError, OSError):
         return False
 
 
-def _poll(continues: Callable[[float], bool]) -> None:
+def poll(continues: Callable[[float], bool]) -> None:
     """Call the function with the seconds that have passed, until it returns False."""
     began = time.monotonic()
     while continues(waited := time.monotonic() - began):
@@ -48,33 +50,33 @@ def _poll(continues: Callable[[float], bool]) -> None:
 
 def set_holding(handle: Handle, group: int, is_holding: bool) -> None:
     """In a worker, declare whether a stop should wait for it."""
-    _set_lock(handle, group + _HOLDING, is_holding)
+    set_lock(handle, group + _HOLDING, is_holding)
 
 
 def set_releasing(handle: Handle, group: int, is_releasing: bool) -> None:
     """In a worker, declare that it has finished its calls and joined its threads."""
-    _set_lock(handle, group + _RELEASING, is_releasing)
+    set_lock(handle, group + _RELEASING, is_releasing)
 
 
 def is_asked(handle: Handle, group: int) -> bool:
     """Return whether another process is about to stop the cluster, and has asked this group."""
-    return _has_lock(handle, group + _ASKED)
+    return has_lock(handle, group + _ASKED)
 
 
 def await_stop(handle: Handle, group: int) -> None:
     """If the group has been asked, wait until the cluster stops or the request is withdrawn."""
-    _poll(lambda _: is_asked(handle, group))
+    poll(lambda _: is_asked(handle, group))
 
 
 def has_holders(handle: Handle) -> bool:
     """Return whether a stop should call `release_workers` first."""
-    return _has_lock(handle, NODES + _HOLDING) or _has_lock(handle, ACTORS + _HOLDING)
+    return has_lock(handle, NODES + _HOLDING) or has_lock(handle, ACTORS + _HOLDING)
 
 
 def release_workers(handle: Handle) -> None:
     """Ask the workers to exit, and wait. The caller must then stop the cluster, or `withdraw`."""
     for group in NODES, ACTORS:
-        _set_lock(handle, group + _ASKED, True)
+        set_lock(handle, group + _ASKED, True)
         with contextlib.suppress(DSMError, ImportError):  # it has stopped, or Python is exiting
             _await_group(handle, group)
 
@@ -88,17 +90,17 @@ def _await_group(handle: Handle, group: int) -> None:
 
     def continues(waited: float) -> bool:
         nonlocal active_at
-        if _has_lock(handle, group + _RELEASING):
+        if has_lock(handle, group + _RELEASING):
             active_at = waited
         for mailbox in mailboxes:
             mailbox.wake()
         is_late = waited > min(active_at + limits.BUSY_S, limits.EXIT_S)
-        return _has_lock(handle, group + _HOLDING) and not is_late
+        return has_lock(handle, group + _HOLDING) and not is_late
 
-    _poll(continues)
+    poll(continues)
 
 
 def withdraw(handle: Handle) -> None:
     """Cancel this process's request. The workers that have followed it exit and are replaced."""
     for group in NODES, ACTORS:
-        _set_lock(handle, group + _ASKED, False)
+        set_lock(handle, group + _ASKED, False)

@@ -6,23 +6,15 @@ user, or registered exit handlers that must run before ours.
 
 from __future__ import annotations
 
-import atexit
 import os
 import stat
-from collections.abc import Callable
+
+from dsm_native._base import exit_steps  # noqa: F401 - it registers our exit handler
 
 try:
     FIRST_DIRECTORY = os.getcwd()
 except FileNotFoundError:  # it was removed
     FIRST_DIRECTORY = ""
-
-exit_handlers: list[Callable[[], object]] = []
-
-
-@atexit.register
-def _run_exit_handlers() -> None:
-    for handler in exit_handlers:
-        handler()
 
 
 def may_lose_access(package: str) -> bool:

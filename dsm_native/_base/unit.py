@@ -27,6 +27,7 @@ ENDING = UNITS - 7  # the first of six locks (_base/ending.py)
 SCHEDULING = UNITS - 1  # one lock, held while a process stores the checkpoint schedule
 FINISHED = 4 * UNITS  # plus a participant's slot: it writes no more (checkpoints/visits.py)
 SAVERS = 5 * UNITS  # plus a participant's slot: its final checkpoint is still to come
+ORPHANS = 6 * UNITS  # plus a hash of a program: it has such subtasks (scheduling/orphans.py)
 SIGNAL_SPREAD_S = 0.25  # between a process's exit and the guard's response to the same stop
 _PROGRAMS = (b"dsm_native.node", b"dsm_native.resident_main")
 

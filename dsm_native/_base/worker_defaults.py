@@ -1,7 +1,7 @@
-"""Carries a program's seeds and logging to its workers, and applies them there.
+"""Carries a program's seeds, logging and application to its workers, and applies them there.
 
-`Defaults` belongs to a pool, or to a submitter of one cluster. Its description consists of built-in
-types. A program that has not imported `logging` never imports the code for it.
+`Defaults` belongs to a pool, or to a submitter of one cluster. A program that has not imported
+`logging` never imports the code for it.
 """
 
 from __future__ import annotations
@@ -15,28 +15,29 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base import random_generators, thread_limits
 from dsm_native._base.random_generators import Marks, Seeds
-from dsm_native._base.threads import guarded, importing
+from dsm_native._base.threads import importing
 from dsm_native._native import upstream
 
 if TYPE_CHECKING:
-    from dsm_native._base.worker_logs import LogServer
+    from dsm_native._base.log_channel import LogServer
 
 PROGRAMS_MAX = 8  # for which a host's worker collects log records
 
 Logs = tuple[str, Any]  # the address and the settings of worker_logs.py
-Description = tuple[Seeds, Logs]
+Origin = tuple[Logs, str]  # with the application of etcd that a host's program has open, or ""
+Description = tuple[Seeds, Logs, str]
 NO_LOGS: Logs = "", None
-NO_DEFAULTS: Description = {}, NO_LOGS
+NO_DEFAULTS: Description = {}, NO_LOGS, ""
 
 
 class _Remote(threading.local):
-    logs: Logs | None = None  # in a thread of Dask or Ray: those of the program of its chunk
+    origin: Origin | None = None  # in a thread of Dask or Ray: that of its chunk
 
 
 _remote = _Remote()
 _collectors: dict[Hashable, tuple[LogServer, deque[bytes]]] = {}  # the most recently used is last
 _collecting = threading.Lock()
-_served: Logs | None = None  # in a node: those of the current submitter
+_served: Origin | None = None  # in a node: that of the current submitter
 
 
 def _load_logs() -> Any:
@@ -46,9 +47,20 @@ def _load_logs() -> Any:
     return worker_logs
 
 
-def describe_logging(for_forks: bool = False) -> Any:
+def describe_logging(*options: bool) -> Any:
     """Return the settings of this process's logging, or None if no handler needs records."""
-    return _load_logs().describe_logging(for_forks) if upstream.find_imported("logging") else None
+    return _load_logs().describe_logging(*options) if upstream.find_imported("logging") else None
+
+
+def pausing_handlers() -> contextlib.AbstractContextManager[None]:
+    """Return a context in which no thread of this process handles a worker's record."""
+    channel = upstream.find_imported("dsm_native._base.log_channel")
+    return contextlib.nullcontext() if channel is None else channel.pausing_handlers()
+
+
+def get_application() -> str:
+    """On a host's node, return the application of etcd that the program has open, or ""."""
+    return "" if _served is None else _served[1]
 
 
 class Defaults:
@@ -56,48 +68,55 @@ class Defaults:
 
     def __init__(self) -> None:
         self._seeds: Seeds | None = None
-        self._server: LogServer | None = None
+        self.server: LogServer | None = None
         self._logs = NO_LOGS
         self._has_changed: Callable[[], bool] = lambda: True
-        self._relayed: Logs | None = None
+        self._relayed: Origin | None = None
 
     def _get_seeds(self) -> Seeds:
         if self._seeds is None:
             self._seeds = random_generators.derive_seeds()
         return self._seeds
 
-    def describe(self, for_forks: bool = False) -> Description:
+    def describe(self, for_forks: bool = False, is_replacement: bool = False) -> Description:
         """Return what a worker needs now. Its log records wait until `serve` is called."""
-        if (settings := describe_logging(for_forks)) is None:
-            return self._get_seeds(), NO_LOGS
-        server = self._server = self._server or _load_logs().LogServer()
-        return self._get_seeds(), (server.address, settings)
+        if (settings := describe_logging(for_forks, is_replacement)) is None:
+            return self._get_seeds(), NO_LOGS, ""
+        server = self.server = self.server or _load_logs().log_channel.LogServer(
+            _load_logs().deliver
+        )
+        return self._get_seeds(), (server.address, settings), ""
 
     def describe_for_nodes(self) -> Description:
         """Return what a task needs now. A nested task logs for the outermost submitter."""
-        self._relayed = _remote.logs or _served
+        self._relayed = _remote.origin or _served
         if self._relayed is not None:  # all hosts may have the same state of their generators
             self._has_changed = bool
-            return {}, self._relayed
+            return {}, *self._relayed
         if self._has_changed is bool or self._has_changed():
             has_changed = upstream.watch_logging()
             self._logs, self._has_changed = self.describe()[1], has_changed
             self.serve()
-        return self._get_seeds(), self._logs
+        return self._get_seeds(), self._logs, ""
 
     def is_outdated(self) -> bool:
         """Return, within a fraction of a microsecond, whether `describe_for_nodes` may differ."""
-        return self._has_changed() or self._relayed is not (_remote.logs or _served)
+        return self._has_changed() or self._relayed is not (_remote.origin or _served)
 
     def serve(self) -> None:
         """Start the thread that handles log records, if any worker may send them."""
-        if self._server is not None:
-            self._server.start()
+        if self.server is not None:
+            self.server.start()
+
+    def await_records(self) -> None:
+        """Wait until the log records of the finished tasks are handled."""
+        if self.server is not None:
+            self.server.await_records()
 
     def close(self) -> None:
         """Handle the waiting log records, and accept no more."""
-        if self._server is not None:
-            self._server.close()
+        if self.server is not None:
+            self.server.close()
 
 
 def enter_host() -> None:
@@ -105,26 +124,27 @@ def enter_host() -> None:
     thread_limits.note_engine_variables()
 
 
-def collect_records(program: Hashable, settings: Any) -> Callable[[], list[bytes]]:
-    """On a host, let this thread's next tasks log for a program with these settings.
+def serve_program(program: Hashable, settings: Any, application: str) -> Callable[[], list[bytes]]:
+    """On a host, run this thread's next tasks for a program with this logging and application.
 
     Returns:
-        A function that removes and returns the records so far, for `deliver_records`.
+        A function that removes and returns the log records so far, for `deliver_records`.
     """
     if settings is None:
-        _remote.logs = NO_LOGS
+        _remote.origin = NO_LOGS, application
         return list
     with _collecting:
         if (collector := _collectors.pop(program, None)) is None:
             received: deque[bytes] = deque()
-            collector = _load_logs().LogServer(received.append), received
+            collector = _load_logs().log_channel.LogServer(received.append), received
         server, records = _collectors[program] = collector
         server.start()
         if len(_collectors) > PROGRAMS_MAX:
             _collectors.pop(next(iter(_collectors)))[0].close()
-    _remote.logs = server.address, settings
+    _remote.origin = (server.address, settings), application
 
     def take() -> list[bytes]:
+        server.await_records()
         with _collecting:
             return [records.popleft() for _ in range(len(records))]
 
@@ -134,7 +154,7 @@ def collect_records(program: Hashable, settings: Any) -> Callable[[], list[bytes
 def deliver_records(records: Iterable[bytes]) -> None:
     """Pass the records of a host to this process's handlers."""
     for record in records:
-        guarded(_load_logs().deliver, record, what="a logging handler")
+        _load_logs().log_channel.run_handlers(_load_logs().deliver, record)
 
 
 class WorkerState:
@@ -154,7 +174,7 @@ class WorkerState:
 
     def adopt(self, description: Description) -> None:
         """Work for the program that has sent this. Only the first program's seeds count."""
-        seeds, logs = description
+        seeds, logs, _ = description
         if logs != self._logs:
             _load_logs().adopt_logging(*logs)
             self._logs = logs
@@ -164,10 +184,10 @@ class WorkerState:
             random_generators.import_seeded(seeds)
 
     def adopt_on_node(self, description: Description) -> None:
-        """Call `adopt`, and pass the logging on to nested tasks."""
+        """Call `adopt`, and pass the logging and the application on to nested tasks."""
         global _served
         self.adopt(description)
-        _served = self._logs
+        _served = self._logs, description[2]
 
     @contextlib.contextmanager
     def initializing(self, key: int = 0) -> Iterator[None]:

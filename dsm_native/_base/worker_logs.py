@@ -2,47 +2,51 @@
 
 A worker gets the levels of the program's loggers, and a forwarder on each logger that has handlers
 in the program. The program passes a forwarded record to that logger's present handlers, except
-those of which the worker has an equal one. A fork keeps its plain files and standard streams.
+those of which the worker has an equal one. log_channel.py carries the records.
 
-Each record takes one connection to an abstract Unix socket, so a kill leaves nothing behind. The
-worker waits for the reply, so that a task's records precede its result. Both sides check the user.
+A *twin* is the worker's copy of a handler of the program, from a fork or from the top level of the
+script. Its filters and its formatter run in the worker, where they see the live traceback and the
+context variables. The program's handler then only writes the line. A fork retains the handlers
+whose destination it shares with the program.
 """
 
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
-import os
 import pickle
-import socket
-import struct
 import sys
-import threading
-from collections.abc import Callable
-from functools import partial
-from posix import urandom
-from typing import Any
+from typing import Any, NamedTuple
 
-from dsm_native._base import loguru_sinks
-from dsm_native._base.sockets import open_socket
-from dsm_native._base.threads import guarded, join_unless_in_hub, sleep, start_in_new_context
+from dsm_native._base import log_channel, loguru_sinks
+from dsm_native._base.log_values import wrap_value
 from dsm_native._native.forks import call_in_child
 
-REPLY_S = 1.0  # a program that is busy or stopped for longer handles the record later
-BACKLOG = 4096
-_CREDENTIALS = struct.Struct("4xI4x")  # the user
 # `multiprocessing` configures its logger in each child. PyTorch traces if its logger has a handler.
 _UNSHARED = ("multiprocessing", "torch.__trace")
 _UNCONFIGURED = (logging.NOTSET, True, False, ())
 
 Identity = tuple[str, str]  # of a handler: its class and its destination
-# A logger's level, `propagate`, `disabled`, and the identity and level of each handler.
-Logger = tuple[int, bool, bool, tuple[tuple[Identity, int], ...]]
-# The level of `logging.disable`, the loggers by name, those whose class a module defines, and
-# loguru's settings. A checkpoint may hold these, so they consist of built-in types.
-Settings = tuple[int, dict[str, Logger], list[str], Any]
 
-_servers: set[LogServer] = set()
+
+class Handler(NamedTuple):
+    """A handler of the program."""
+
+    key: int  # its id, which its copy in a fork has too
+    identity: Identity
+    level: int
+    style: tuple[str, ...]  # describes its formatter and its filters
+
+
+Logger = tuple[int, bool, bool, tuple[Handler, ...]]  # with its level, `propagate` and `disabled`
+# The level of `logging.disable`, the loggers by name, those whose class a module defines, and
+# loguru's settings.
+Settings = tuple[int, dict[str, Logger], list[str], Any]
+# What a twin has made of a record: its text if it has formatted one, and its fields if a filter has
+# returned another record. None stands for a record that a filter has refused.
+Line = tuple[Any, dict[str, Any] | None] | None
+
 _replaced: list[Any] = []  # freeing an inherited handler would write its buffer again
 _adopted: dict[str, Logger] = {}
 _address = ""  # of the program that this worker serves
@@ -59,118 +63,95 @@ def _list_streams(name: str) -> tuple[Any, Any]:
     return getattr(sys, name), getattr(sys, f"__{name}__")
 
 
-def _is_shared_by_forks(handler: logging.Handler) -> bool:
-    if type(handler) is logging.FileHandler:
-        return handler.stream is not None
-    streams = sys.__stdout__, sys.__stderr__
-    return type(handler) is logging.StreamHandler and handler.stream in streams
-
-
-def _is_same_user(connection: socket.socket) -> bool:
-    packed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return _CREDENTIALS.unpack(packed)[0] in (os.geteuid(), 0)
+def _describe_style(handler: logging.Handler) -> tuple[str, ...]:
+    parts = [handler.formatter, *handler.filters]
+    names = [getattr(one, "__qualname__", type(one).__qualname__) for one in parts]
+    fields = [item for one in parts for item in getattr(one, "__dict__", {}).items()]
+    return *names, *(f"{name}={value}" for name, value in fields if type(value) is str)
 
 
 # ---- in the program ------------------------------------------------------------------------------
 
 
-def describe_logging(for_forks: bool = False) -> Settings | None:
+def _is_shared_by_forks(handler: Any, is_replacement: bool) -> bool:
+    kind = type(handler)
+    if kind is logging.FileHandler:
+        return handler.stream is not None
+    if kind is logging.StreamHandler:
+        return handler.stream in (sys.__stdout__, sys.__stderr__)
+    if kind is getattr(sys.modules.get("rich.logging"), "RichHandler", None):
+        # It takes a millisecond for a line, so one thread cannot serve many workers. A live display
+        # replaces the streams, and a replacement could inherit the console's lock from the program.
+        is_plain = {type(handler.console.file), type(sys.stderr)} == {io.TextIOWrapper}
+        return is_plain and not (handler.console.record or is_replacement)
+    return loguru_sinks.is_bridge(handler)
+
+
+def describe_logging(for_forks: bool = False, is_replacement: bool = False) -> Settings | None:
     """Return this process's configuration, or None if no handler needs forwarded records."""
     loggers: dict[str, Logger] = {}
     customized = []
     for name, one in {**logging.root.manager.loggerDict, "": logging.root}.items():
         if isinstance(one, logging.Logger) and name not in _UNSHARED:
             handlers = tuple(
-                (_identify(handler), handler.level)
+                Handler(id(handler), _identify(handler), handler.level, _describe_style(handler))
                 for handler in one.handlers
                 if type(handler) is not logging.NullHandler
-                and not (for_forks and _is_shared_by_forks(handler))
+                and not (for_forks and _is_shared_by_forks(handler, is_replacement))
             )
             if (logger := (one.level, one.propagate, one.disabled, handlers)) != _UNCONFIGURED:
                 loggers[name] = logger
                 if name and type(one).__module__ not in ("logging", "__main__"):
                     customized.append(name)
-    sinks = loguru_sinks.describe()
+    sinks = loguru_sinks.describe(for_forks)
     is_needed = sinks or any(logger[3] for logger in loggers.values())
     return (logging.root.manager.disable, loggers, customized, sinks) if is_needed else None
 
 
 def deliver(message: bytes) -> None:
     """Pass a worker's record to this process's handlers."""
-    name, served, is_filtered, fields = pickle.loads(message)
-    if name is None:
-        loguru_sinks.deliver(fields)
-        return
-    record = logging.makeLogRecord(fields)
+    function, *arguments = pickle.loads(message)
+    function(*arguments)
+
+
+def _handle_record(
+    name: str, served: list[Identity], is_filtered: bool, lines: dict[int, Line], fields: Any
+) -> None:
+    record = _create_record(fields)
     origin = logging.root.manager.loggerDict.get(record.name, logging.root)
     has_filters = isinstance(origin, logging.Logger) and origin.name == record.name
-    if is_filtered or not has_filters or logging.getLogger(record.name).filter(record):
-        for handler in logging.getLogger(name).handlers.copy():
-            if record.levelno >= handler.level and _identify(handler) not in served:
-                handler.handle(record)
-
-
-class LogServer:
-    """Receives the records of workers. They wait in the socket until `start` is called."""
-
-    def __init__(self, receive: Callable[[bytes], object] = deliver) -> None:
-        self.address = f"\0dsm-log-{urandom(16).hex()}"
-        self._receive = receive
-        self._thread: threading.Thread | None = None
-        self._listener = open_socket()
-        self._listener.setblocking(True)
-        self._listener.bind(self.address)
-        self._listener.listen(BACKLOG)
-        _servers.add(self)
-
-    def start(self) -> None:
-        """Start the thread that runs the handlers, unless it runs already."""
-        if self._thread is None:
-            thread = threading.Thread(target=self._accept, name="dsm-logs", daemon=True)
-            start_in_new_context(thread.start)
-            self._thread = thread
-
-    def close(self) -> None:
-        """Handle the waiting records, and end the thread. In a forked child, do nothing."""
-        if self not in _servers:
+    if not is_filtered and has_filters:
+        if not (passed := logging.getLogger(record.name).filter(record)):
             return
-        _servers.discard(self)
-        with contextlib.suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
-        if self._thread is None:
-            self._listener.close()
-        elif self._thread is not threading.current_thread():
-            join_unless_in_hub(self._thread, REPLY_S)
-
-    def _accept(self) -> None:
-        with self._listener:
-            while True:
-                try:
-                    connection = self._listener.accept()[0]
-                except OSError:
-                    if self not in _servers:
-                        return
-                    sleep(REPLY_S / 10)  # no descriptor is free
-                    continue
-                with connection, contextlib.suppress(OSError):
-                    self._serve(connection)
-
-    def _serve(self, connection: socket.socket) -> None:
-        if _is_same_user(connection):
-            connection.settimeout(10 * REPLY_S)  # its worker may have been stopped
-            data = b"".join(iter(partial(connection.recv, 1 << 16), b""))
-            if len(data) == 8 + int.from_bytes(data[:8]):  # or its worker was killed
-                guarded(self._receive, data[8:], what="a logging handler")
-                connection.send(b"\1", socket.MSG_NOSIGNAL)
+        record = passed if isinstance(passed, logging.LogRecord) else record
+    for handler in logging.getLogger(name).handlers.copy():
+        if record.levelno < handler.level or (served and _identify(handler) in served):
+            continue
+        if id(handler) not in lines:
+            handler.handle(record)
+        elif line := lines[id(handler)]:
+            _write_line(handler, line[0], record if line[1] is None else _create_record(line[1]))
 
 
-def _close_in_child() -> None:
-    _adopted.clear()
-    while _servers:  # or workers would connect to a program that has exited
-        _servers.pop()._listener.close()
+def _create_record(fields: dict[str, Any]) -> logging.LogRecord:
+    record = logging.LogRecord.__new__(logging.LogRecord)  # the worker has run the record factory
+    vars(record).update(fields)
+    return record
 
 
-call_in_child(_close_in_child)
+def _write_line(handler: Any, text: Any, record: logging.LogRecord) -> None:
+    """Have a handler emit a record without filtering or formatting it again."""
+    handler.acquire()
+    own, passes, format_other = vars(handler), handler.filter, handler.format
+    earlier = {name: own[name] for name in ("filter", "format") if name in own}
+    try:
+        own["filter"] = lambda one: one is record or passes(one)
+        own["format"] = lambda one: format_other(one) if one is not record or text is None else text
+        handler.handle(record)
+    finally:
+        del own["filter"], own["format"]
+        own.update(earlier)
+        handler.release()
 
 
 # ---- in a worker ---------------------------------------------------------------------------------
@@ -194,7 +175,7 @@ def adopt_logging(address: str, settings: Settings | None) -> None:
     _adopted.clear()
     _adopted.update(loggers)
     logging.disable(disabled)  # this also clears the loggers' cached levels
-    loguru_sinks.adopt(sinks, partial(_send, None, (), True))
+    loguru_sinks.adopt(sinks, _send)
 
 
 def _configure(
@@ -203,33 +184,65 @@ def _configure(
     level: int,
     propagate: bool,
     disabled: bool,
-    handlers: tuple[tuple[Identity, int], ...],
+    handlers: tuple[Handler, ...],
 ) -> None:
     logger.level, logger.propagate, logger.disabled = level, propagate, disabled
-    levels = dict(handlers)
+    identities = {one.identity for one in handlers}
     own = [one for one in logger.handlers if not isinstance(one, _Forwarder)]
-    _replaced.extend(one for one in own if _identify(one) in levels)
-    kept = [one for one in own if _identify(one) not in levels]
-    lowest = min((level for _, level in handlers), default=None)
-    logger.handlers = kept if lowest is None else [*kept, _Forwarder(logger, name, lowest)]
+    copies = [one for one in own if _identify(one) in identities]
+    _replaced.extend(copies)
+    kept = [one for one in own if one not in copies]
+    if handlers:
+        forwarder = _Forwarder(logger, name, handlers, _find_twins(handlers, copies))
+        kept.insert(own.index(copies[0]) if copies else len(kept), forwarder)
+    logger.handlers = kept
+
+
+def _find_twins(handlers: tuple[Handler, ...], copies: list[Any]) -> list[tuple[Handler, Any]]:
+    """Pair the handlers with those copies that have the same formatter and filters."""
+    twins, left = [], {id(one): one for one in copies}
+    for handler in handlers:
+        for key in sorted(left, key=handler.key.__ne__):  # a fork's own copy is first
+            copy = left[key]
+            if (_identify(copy), _describe_style(copy)) == (handler.identity, handler.style):
+                twins.append((handler, left.pop(key)))
+                break
+    return twins
 
 
 class _Forwarder(logging.Handler):
     """Stands in for the handlers of the program's logger with this name."""
 
-    def __init__(self, logger: logging.Logger, name: str, level: int) -> None:
-        super().__init__(level)
-        self._logger, self._target = logger, name
+    def __init__(
+        self,
+        logger: logging.Logger,
+        name: str,
+        handlers: tuple[Handler, ...],
+        twins: list[tuple[Handler, logging.Handler]],
+    ) -> None:
+        super().__init__(min(one.level for one in handlers))
+        self._logger, self._target, self._twins = logger, name, twins
+
+    def setFormatter(self, fmt: logging.Formatter | None) -> None:  # noqa: N802
+        for _, twin in self._twins:  # an initializer has taken this object for one of them
+            twin.setFormatter(fmt)
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            own = [one for one in self._logger.handlers if one is not self]
+            own = [one for one in self._logger.handlers if not isinstance(one, _Forwarder)]
             queue_handler = getattr(sys.modules.get("logging.handlers"), "QueueHandler", ())
             if any(isinstance(one, queue_handler) for one in own):
                 return  # the program forwards the records itself
-            served = [_identify(one) for one in own]
             is_filtered = bool(logging.getLogger(record.name).filters)
-            if not _send(self._target, served, is_filtered, _list_fields(record)) and not own:
+            if record.name == "__mp_main__":
+                record.name = "__main__"
+            lines = {
+                handler.key: _prepare_line(twin, record)
+                for handler, twin in self._twins
+                if record.levelno >= handler.level
+            }
+            arguments = self._target, [*map(_identify, own)], is_filtered
+            if not _send(_handle_record, *arguments, lines, _list_fields(record)) and not own:
                 fallback = logging.lastResort  # the program has exited
                 if fallback and record.levelno >= fallback.level:
                     fallback.handle(record)
@@ -237,42 +250,34 @@ class _Forwarder(logging.Handler):
             self.handleError(record)
 
 
+def _prepare_line(twin: logging.Handler, record: logging.LogRecord) -> Line:
+    if not (passed := twin.filter(record)):
+        return None
+    other, text = passed if isinstance(passed, logging.LogRecord) else record, None
+    if twin.formatter is not None or isinstance(twin, logging.StreamHandler):
+        with contextlib.suppress(Exception):  # the program's handler then reports the error
+            text = wrap_value(twin.format(other))
+    return text, None if other is record else _list_fields(other)
+
+
 def _list_fields(record: logging.LogRecord) -> dict[str, Any]:
-    fields = vars(record) | {"args": None, "exc_info": None}
+    fields = vars(record) | {"args": None}
     if record.args or type(record.msg) is not dict:  # formatters for JSON expand a dict
         fields["msg"] = record.getMessage()
-    if record.exc_info and not record.exc_text:
-        fields["exc_text"] = logging.Formatter().formatException(record.exc_info)
-    if record.name == "__mp_main__":
-        fields["name"] = "__main__"
-    return fields
+    elif record.msg.get("exc_info") is True:  # structlog's formatter would ask for the exception
+        fields["msg"] = record.msg | {"exc_info": sys.exception()}
+    wrapped: dict[str, Any] = wrap_value(fields)
+    return wrapped
 
 
-def _send(name: str | None, served: Any, is_filtered: bool, fields: dict[str, Any]) -> bool:
-    """Send a record, and return whether the program has received it. None stands for loguru."""
-    try:
-        message = pickle.dumps((name, served, is_filtered, fields))
-    except Exception:
-        message = pickle.dumps((name, served, is_filtered, _make_picklable(fields)))
-    try:
-        with open_socket() as connection:
-            connection.setblocking(True)
-            connection.connect(_address)
-            if not _is_same_user(connection):
-                return False
-            connection.sendall(len(message).to_bytes(8) + message, socket.MSG_NOSIGNAL)
-            connection.shutdown(socket.SHUT_WR)
-            connection.settimeout(REPLY_S)
-            return bool(connection.recv(1))
-    except OSError as error:
-        return isinstance(error, TimeoutError)
+def _send(*call: Any) -> bool:
+    """Have the program call a function with these arguments. Return False if it has exited."""
+    return log_channel.send_record(_address, pickle.dumps(call))
 
 
-def _make_picklable(value: Any) -> Any:
-    if type(value) is dict:
-        return {name: _make_picklable(item) for name, item in value.items()}
-    try:
-        pickle.dumps(value)
-    except Exception:
-        return str(value)
-    return value
+def _start_over_in_child() -> None:
+    _adopted.clear()
+    log_channel.close_in_child()
+
+
+call_in_child(_start_over_in_child)

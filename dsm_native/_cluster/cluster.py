@@ -18,9 +18,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from dsm_native._base import stale_segments
+from dsm_native._base.exit_steps import add_step, run_all_steps, stems_from_ctrl_c
 from dsm_native._base.per_process import PerProcess, close_values
 from dsm_native._base.spare_nodes import remove_idle
-from dsm_native._base.startup import exit_handlers
 from dsm_native._base.thread_limits import THREADS_MAX
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
@@ -36,6 +36,7 @@ from dsm_native._cluster.elastic import PACE_MAX, Elastic
 from dsm_native._cluster.expiry import end_if_expired
 from dsm_native._cluster.maintenance import Maintenance
 from dsm_native._cluster.named import NamedObjects
+from dsm_native._cluster.on_host import find_current
 from dsm_native._cluster.refusals import Refusals
 from dsm_native._cluster.residents import awaiting_residents, leave_held_tasks, watch_held_tasks
 from dsm_native._cluster.saving import Saving
@@ -415,7 +416,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         """Detach from the cluster. In the owner, also stop the nodes and remove the segments.
 
         The call first waits for this process's tasks and calls of actors, except for detached tasks
-        and those whose `result` has timed out. Ctrl-C cancels them, as does an exception in a
+        and those that a timeout has given up. Ctrl-C cancels them, as does an exception in a
         `with` block.
 
         Views stay valid, and all other calls raise `ClosedError` afterwards. Closing twice is
@@ -425,7 +426,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         Raises:
             DSMError: If the final checkpoint or write-back has failed. The handle is closed.
         """
-        self._close(waits=not isinstance(sys.exception(), KeyboardInterrupt))
+        self._close(waits=not stems_from_ctrl_c(sys.exception()))
 
     def _close(self, waits: bool) -> None:
         own = attached.own()
@@ -440,7 +441,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         return self
 
     def __exit__(self, _kind: object = None, error: object = None, _trace: object = None) -> None:
-        self._close(waits=error is None or (isinstance(error, SystemExit) and not error.code))
+        is_normal = error is None or (isinstance(error, SystemExit) and not error.code)
+        self._close(waits=is_normal and not stems_from_ctrl_c(error))
 
     def __repr__(self) -> str:
         state = "closed" if self.closed else "open"
@@ -509,13 +511,15 @@ def attach(name: str | Cluster, *, lock_timeout: Duration = 10.0) -> Cluster:
     return cluster
 
 
-if TYPE_CHECKING:
+def current() -> Cluster:
+    """Return the cluster of the node that runs the calling task.
 
-    def current() -> Cluster:
-        """Declare the precise result type of `attached.current`."""
+    On a host whose program has an application of etcd open, its objects raise `UsageError`.
 
-else:
-    current = attached.current
+    Raises:
+        UsageError: If this process is not a node.
+    """
+    return cast(Cluster, find_current())
 
 
 def visit(name: str, *, writes: bool = True) -> Cluster:
@@ -541,15 +545,6 @@ def _close_all() -> None:
     close_all()
 
 
-def _finish_child() -> None:
-    """Older versions of Python run a child's finalizers before the exit handlers of executors."""
-    try:
-        for finish in attached.before_child_closes:
-            finish()
-    finally:
-        _close_all()
-
-
 def _close_with_child() -> None:
     """Close clusters when a forked child of `multiprocessing` exits, which skips `atexit`.
 
@@ -558,11 +553,11 @@ def _close_with_child() -> None:
     """
     util = upstream.find_imported("multiprocessing.util")
     if util is not None:
-        finalize = partial(util.Finalize, None, _finish_child, exitpriority=FINALIZER_PRIORITY)
+        finalize = partial(util.Finalize, None, run_all_steps, exitpriority=FINALIZER_PRIORITY)
         finalize()
         util.register_after_fork(_close_all, lambda _: finalize())
 
 
-exit_handlers.append(_close_all)
+add_step("clusters", _close_all)
 _close_with_child()
 os.register_at_fork(after_in_child=_close_with_child)

@@ -14,7 +14,7 @@ from operator import length_hint
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard, TypeVar, overload
 
 from dsm_native._base import ending
-from dsm_native._base.normal_exit import is_exit_normal
+from dsm_native._base.exit_steps import is_exit_normal
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_flag, check_seconds

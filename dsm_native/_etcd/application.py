@@ -6,7 +6,6 @@ replicas use the host's own cluster, which is opened on first use.
 
 from __future__ import annotations
 
-import atexit
 import re
 import struct
 import threading
@@ -16,6 +15,7 @@ from functools import partial
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
+from dsm_native._base.exit_steps import add_step
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.validation import (
     OWN_REGIONS,
@@ -669,4 +669,4 @@ def _revoke_leases() -> None:
         application._receipts.get().close()
 
 
-atexit.register(_revoke_leases)
+add_step("leases", _revoke_leases)

@@ -5,7 +5,7 @@ it. In a path, `()` stands for an instance. The tests check that each name exist
 fallbacks. This module imports no optional package that the program has not imported itself.
 
 These patches need no private name: `os._exit`, the pickler and resource tracker of
-`multiprocessing` on a node, and glibc's thresholds.
+`multiprocessing` on a node, `os.environ` and `os.getcwd` there, and glibc's thresholds.
 
 Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself, and
 those that show a wait for a future. It gives a future with a large result the field `_dsm_claim`.
@@ -96,6 +96,10 @@ SYMBOLS = {
     "loguru:logger._core.handlers": "Workers use their own sinks.",
     "loguru:logger._core.min_level": "Workers use their own sinks.",
     "loguru:logger._core.activation_list": "Workers use their own sinks.",
+    "loguru:logger._core.patcher": "Workers use their own sinks.",
+    "loguru:logger._core.enabled": "Workers use their own sinks.",
+    "loguru:_handler.Handler._protected_lock": "Workers use their own sinks.",
+    "loguru:_recattrs.RecordException": "Workers use their own sinks.",
     "loguru:logger._options": "Workers use their own sinks.",
     "tqdm.std:TqdmDefaultWriteLock().locks": "tqdm's lock is pickled as tqdm does it.",
     "torch._utils:ExceptionWrapper": "A batch that cannot be pickled ends the loader's worker.",
@@ -471,21 +475,62 @@ def watch_logging() -> Callable[[], bool]:
     )
 
 
-def read_loguru_settings() -> tuple[dict[int, str], float, dict[str, Any], list[Any]] | None:
-    """Return loguru's sink names by number, lowest level, levels and enabled modules, or None."""
-    if not has_all("loguru:"):
+def read_loguru_settings() -> tuple[dict[int, str], float, dict[str, Any], list[Any], Any] | None:
+    """Return loguru's sink names by number, lowest level, levels, enabled modules and patcher."""
+    if not _supports_loguru():
         return None
     core = sys.modules["loguru"].logger._core
     names = {number: getattr(sink, "_name", "") for number, sink in core.handlers.items()}
-    return names, core.min_level, core.levels, core.activation_list
+    return names, core.min_level, core.levels, core.activation_list, core.patcher
 
 
-def detach_loguru_sinks(numbers: list[int]) -> Any:
-    """Remove and return sinks without stopping them, which would compress or delete their files."""
+def _supports_loguru() -> bool:
+    module = sys.modules.get("loguru")
+    if module is not None and module not in _supported and has_all("loguru:"):
+        _supported.add(module)  # each record asks
+    return module in _supported
+
+
+_supported: set[Any] = set()
+
+
+def renumber_loguru_sink(old: int, new: int, removed: list[int]) -> Any:
+    """Return the earlier sinks. Stopping the removed ones would compress their files."""
     core = sys.modules["loguru"].logger._core
     sinks = core.handlers
-    core.handlers = {number: sink for number, sink in sinks.items() if number not in numbers}
+    kept = {number: sink for number, sink in sinks.items() if number not in (old, *removed)}
+    core.handlers = kept | {new: sinks[old]}
     return sinks
+
+
+def replace_loguru_sink(number: int, sink: Any) -> Any:
+    """Let a handler write to another sink, unless it has a queue. Return the earlier sink."""
+    handler = sys.modules["loguru"].logger._core.handlers.get(number)
+    if (earlier := getattr(handler, "_sink", None)) and not getattr(handler, "_enqueue", True):
+        handler._sink = sink
+    return earlier
+
+
+def write_to_loguru_sink(number: int, message: str) -> None:
+    """Pass a formatted message to the sink with this number, unless that was removed."""
+    if handler := sys.modules["loguru"].logger._core.handlers.get(number):
+        with handler._protected_lock():
+            if not getattr(handler, "_stopped", False):
+                handler._sink.write(message)
+
+
+def copy_loguru_logger(omitted: list[str]) -> tuple[Any, Any]:
+    """Return a logger without the global patcher and the sinks of these names, and that patcher."""
+    own = sys.modules["loguru"].logger
+    core = object.__new__(type(own._core))
+    sinks = {key: one for key, one in own._core.handlers.items() if one._name not in omitted}
+    vars(core).update(vars(own._core), handlers=sinks, patcher=None, enabled={}, activation_list=[])
+    return type(own)(core, *own._options), own._core.patcher
+
+
+def create_loguru_exception(exc_info: tuple[Any, ...]) -> Any:
+    """Return the field "exception" of a record of loguru."""
+    return find("loguru:_recattrs.RecordException")(*exc_info)
 
 
 def options_of_logger(logger: Any) -> Any:

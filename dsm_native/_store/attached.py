@@ -7,7 +7,6 @@ Regions, arrays and locks are below `Cluster` and must not import it. They use t
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dsm_native._native.hooks import resolve
@@ -48,7 +47,6 @@ _caller_cluster: str | None = (
     None  # on a node: the default cluster of the process that submitted the task
 )
 _applications: WeakSet[Any] = WeakSet()
-before_child_closes: list[Callable[[], None]] = []  # finish work at the exit of a child process
 closing_last: set[int] = set()  # the pid of an exiting worker, which closes its clusters itself
 PRIVATE = ".private"  # the name suffix of clusters that managers and pools create
 
@@ -115,6 +113,11 @@ def add_application(application: Any) -> None:
     published.clear()
 
 
+def list_applications() -> list[Any]:
+    """Return the open etcd applications."""
+    return [each for each in _applications if not each.closed]
+
+
 def default_candidates() -> list[str]:
     """Return the names of the candidates for the default cluster.
 
@@ -128,7 +131,7 @@ def default_candidates() -> list[str]:
     own = [] if _own is None else [_own.name]
     if started or (own and not own[0].endswith(PRIVATE)):
         return started or own
-    hosts = {each.host_name for each in _applications if not each.closed}
+    hosts = {each.host_name for each in list_applications()}
     others = [cluster.name for cluster in known if cluster.name not in hosts]
     if _caller_cluster in others:  # a forked worker has all clusters of its caller open
         return [_caller_cluster]

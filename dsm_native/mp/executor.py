@@ -22,11 +22,13 @@ from multiprocessing import pool
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.exit_steps import add_step
 from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
+from dsm_native._native.forks import note_submission, was_interrupted
 from dsm_native._native.tasks.call_queue import CALL, STARMAP, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
@@ -42,6 +44,7 @@ from dsm_native.mp.worker_threads import WorkerThreads
 if TYPE_CHECKING:
     from typing import TypeVar
 
+    from dsm_native._base.log_channel import LogServer
     from dsm_native._native.parsing import Count, Duration, Size
 
     _Result = TypeVar("_Result")
@@ -210,10 +213,35 @@ def _finish_work() -> None:
     for supervisor in list(registry.supervisors):
         supervisor.record_shutdown(getattr(sys, "last_value", None))
         supervisor.queue.close()
+        if was_interrupted() and supervisor.queue.jobs:
+            for job in supervisor.queue.jobs.copy().values():
+                job.future.cancel()
+            supervisor.break_down("the program exits after Ctrl-C")
         supervisor.join()
 
 
-upstream.call_before_threads_are_joined(_finish_work)
+add_step("executors", _finish_work)
+
+
+class _FutureAfterRecords(futures.Future[Any]):
+    """A future whose outcome follows the log records of its call."""
+
+    def __init__(self, server: LogServer) -> None:
+        super().__init__()
+        self._server = server
+
+    def result(self, timeout: float | None = None) -> Any:
+        try:
+            return super().result(timeout)
+        finally:
+            if self.done():
+                self._server.await_records()
+            del self  # break the cycle from the exception through this frame to the future
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        error = super().exception(timeout)
+        self._server.await_records()
+        return error
 
 
 class _ChunkFunction:
@@ -339,6 +367,7 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         program = Program(
             self._errors, initializer, initargs, max_tasks_per_child, threads, **limits
         )
+        self._defaults = program._defaults
         # A future that is sent cannot be canceled, so no more are sent than by the standard class.
         self._supervisor = _ExecutorSupervisor(
             context.Process, program, self._packer, count, 2 * count + 1
@@ -406,7 +435,9 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             supervisor = self._supervisor
             if len(supervisor.places) < self._max_workers:
                 self._grow()
-            future = futures.Future()
+            note_submission()
+            server = self._defaults.server
+            future = futures.Future() if server is None else _FutureAfterRecords(server)
             if type(fn) is _ChunkFunction:
                 chunk, place = args[0], (fn.next_item, fn.is_bounded, fn.cursor)
                 job = FutureJob(future, STARMAP, fn.packed, chunk, None, *place)

@@ -19,9 +19,10 @@ from posix import urandom
 from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
+from dsm_native._base.exit_steps import add_step, is_exit_normal
+from dsm_native._base.giving_up import find_given_up, note_timeout
 from dsm_native._base.log import warn
 from dsm_native._base.map_arguments import check_buffersize, check_chunksize
-from dsm_native._base.normal_exit import is_exit_normal
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.progress import Bar, check_progress
@@ -29,10 +30,11 @@ from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
 from dsm_native._base.worker_defaults import deliver_records, describe_logging
 from dsm_native._etcd.application import observed_revisions
-from dsm_native._native import upstream
+from dsm_native._native.forks import note_submission, note_wait
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.weak_set import WeakSet
+from dsm_native._store import attached
 from dsm_native._tasks.scheduling.broadcasts import Broadcasts
 from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
 from dsm_native._tasks.scheduling.maps import rows_of
@@ -182,6 +184,7 @@ class HostsExecutor(futures.Executor):
         return future
 
     def _check_open(self) -> None:
+        note_submission()
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
@@ -195,6 +198,8 @@ class HostsExecutor(futures.Executor):
         chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
         chunk.executor, chunk.name = self._id, name
         chunk.first, chunk.logs = calls.first, describe_logging()
+        names = {repr(one.name) for one in attached.list_applications()}
+        chunk.application = " and ".join(sorted(names))
         sources = [parcel.source for parcel in needs.parcels.values()]
         submit = self._engine.submit if calls.form is None else self._engine.submit_batch
         future = submit(host, self._retries, run, chunk, *sources)
@@ -466,8 +471,8 @@ class HostsExecutor(futures.Executor):
             running = list(self._running)
         if not self._is_connected():
             return
-        for future in running:
-            if isinstance(future, _HostFuture) and future.has_timed_out and future.chunk:
+        for future in filter(find_given_up(), running):
+            if isinstance(future, _HostFuture) and future.chunk:
                 future.chunk.cancel()
         with self._lock:
             while not self._running.keys().isdisjoint(running) and self._is_connected():
@@ -482,7 +487,7 @@ def _finish_before_exit() -> None:
         executor._finish_calls()
 
 
-upstream.call_before_thread_pools_stop(_finish_before_exit)  # Dask's client uses one
+add_step("hosts", _finish_before_exit)
 
 
 def _decode_item(outcome: Any, position: int) -> Any:
@@ -513,7 +518,6 @@ class _HostFuture(futures.Future[Any]):
         super().__init__()
         self._engine = engine
         self.chunk: futures.Future[Reply] | None = None
-        self.has_timed_out = False
 
     def result(self, timeout: float | None = None) -> Any:
         """Return the call's result, or raise its exception."""
@@ -522,10 +526,12 @@ class _HostFuture(futures.Future[Any]):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the call's exception, or None."""
+        if not self.done():
+            note_wait()
         try:
             return super().exception(timeout)
         except TimeoutError:
-            self.has_timed_out = True
+            note_timeout(self)
             raise
 
     def cancel(self) -> bool:

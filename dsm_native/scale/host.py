@@ -21,7 +21,7 @@ from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import retain
 from dsm_native._base.stale_segments import FOLDER, detached
 from dsm_native._base.validation import NODES_MAX
-from dsm_native._base.worker_defaults import collect_records, enter_host
+from dsm_native._base.worker_defaults import enter_host, serve_program
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.opening import open as open_cluster
 from dsm_native._native.cluster.nodes import node_table
@@ -198,7 +198,7 @@ def run(chunk: Chunk, *sources: Source) -> Reply:
     with _opening.get():
         follow_code_changes(chunk.executor)
         meter = get_meter(chunk.executor) if chunk.form else None
-    take_records = collect_records(chunk.executor, chunk.logs)
+    take_records = serve_program(chunk.executor, chunk.logs, chunk.application)
     runner, board = _get_runner(chunk.settings, chunk.initializer), chunk.open_board()
     refuse_foreign(chunk.handles)
     hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)

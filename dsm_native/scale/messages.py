@@ -91,6 +91,7 @@ class Chunk:
     handles: set[LocalHandle]
     open_board: OpenBoard
     logs: Any  # the settings of the submitter's logging
+    application: str  # names those of etcd that the submitter has open
 
 
 class Reply:

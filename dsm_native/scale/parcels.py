@@ -12,7 +12,6 @@ file among the descriptors of the cluster's participants, so no directory can be
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import fcntl
 import io
@@ -26,6 +25,7 @@ from posix import urandom
 from typing import Any, NoReturn
 
 from dsm_native._base.descriptors import reopen_descriptor
+from dsm_native._base.exit_steps import add_step
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._base.threads import Thread
@@ -139,13 +139,15 @@ _withdrawals = PerProcess(dict[int, _Withdrawals])  # by the id of the client
 _changing = declare_lock()
 
 
-@atexit.register
 def _await_withdrawals() -> None:
     """Let the threads leave Ray's native code before the interpreter is finalized."""
     deadline = time.monotonic() + EXIT_S
     for withdrawals in [*_withdrawals.get().values()]:
         while withdrawals.pending and time.monotonic() < deadline:
             time.sleep(0.002)
+
+
+add_step("parcels", _await_withdrawals)
 
 
 # ---- in a worker ---------------------------------------------------------------------------------

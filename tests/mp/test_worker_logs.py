@@ -5,13 +5,18 @@ import os
 import subprocess
 import sys
 import threading
+import time
+import traceback
+from contextlib import ExitStack
+from functools import partial
 from importlib.util import find_spec
 
 import pytest
-from processes import environment
+from processes import environment, eventually
 
 import dsm_native as dsm
 from dsm_native import mp
+from dsm_native._base import log_channel
 
 PRELUDE = """
 import contextlib, logging, logging.handlers, sys, threading
@@ -166,3 +171,156 @@ def test_nodes_follow_a_change_of_level_and_serve_nested_tasks(caplog):
 @pytest.mark.parametrize("kind", ["spawn", "nodes"])
 def test_library_creates_its_logger_with_its_own_class(run_script, kind):
     assert run_script(OWN_CLASS, kind) == []
+
+
+LOGURU_DEFAULTS = """
+def mask(record):
+    record["message"] = "masked " + record["message"].replace("abc123", "***")
+
+def work(_):
+    from loguru import logger
+    try:
+        1 / 0
+    except ZeroDivisionError:
+        logger.bind(lock=threading.Lock()).exception("token abc123")
+
+if __name__ == "__main__":
+    import loguru
+    loguru.logger.remove()
+    loguru.logger.configure(extra={"run": "nightly"}, patcher=mask)
+    loguru.logger.add((lines := []).append, format="{extra[run]} {message}")
+    with open_pool() as pool:
+        pool.map(work, [0])
+        (line,) = lines
+    assert line.startswith("nightly masked token ***\\n") and "    1 / 0" in line, line
+    assert line.record["exception"].type is ZeroDivisionError
+"""
+BLOCKED_HANDLER = """
+import time
+
+class Gate(logging.Handler):
+    def emit(self, record):
+        opened.wait()
+        time.sleep(0.001)
+        print(record.getMessage())
+
+def work(number):
+    logging.error("%d", number)
+
+if __name__ == "__main__":
+    opened = threading.Event()
+    logging.root.addHandler(Gate())
+    pool = (stack := contextlib.ExitStack()).enter_context(open_pool())
+    job = pool.map_async(work, range(200))
+    while not job.ready():
+        time.sleep(0.01)
+    opened.set()  # only the exit remains to wait for the records
+"""
+
+
+@pytest.mark.skipif(not find_spec("loguru"), reason="loguru is not installed")
+@pytest.mark.parametrize("kind", ["fork", "spawn", "nodes"])
+def test_task_that_imports_loguru_gets_the_extra_and_the_patcher_once(run_script, kind):
+    assert run_script(LOGURU_DEFAULTS, kind) == []
+
+
+@pytest.mark.parametrize("kind", ["fork", "nodes"])
+def test_blocked_handler_delays_no_worker_and_loses_no_record(run_script, kind):
+    assert run_script(BLOCKED_HANDLER, kind) == sorted(map(str, range(200)))
+
+
+class SlowHandler(logging.Handler):
+    def __init__(self):
+        super().__init__()
+        self.records, self.running = [], threading.Lock()
+
+    def emit(self, record):
+        with self.running:
+            time.sleep(0.01)
+            self.records.append(record)
+
+
+@pytest.fixture
+def handler():
+    logging.getLogger("slow").addHandler(handler := SlowHandler())
+    yield handler
+    logging.getLogger("slow").removeHandler(handler)
+
+
+def log_slowly(number):
+    logging.getLogger("slow").error(number)
+    return number
+
+
+def test_each_way_to_read_a_result_follows_its_records(handler):
+    fork = mp.get_context("fork")
+    with ExitStack() as stack:
+        pool = stack.enter_context(fork.Pool(2))
+        executor = stack.enter_context(fork.ProcessPoolExecutor(2))
+        cluster = stack.enter_context(dsm.Cluster(nodes=1, stripes=64))
+        on_nodes, tasks = stack.enter_context(dsm.Pool(cluster=cluster)), cluster.executor()
+        maps = [pool.map, pool.imap, executor.map, cluster.map, tasks.map, on_nodes.map]
+        maps += on_nodes.imap_unordered, partial(tasks.map, buffersize=2)
+        maps.append(lambda call, items: (cluster.submit(call, one).result() for one in items))
+        for run_map in maps:
+            handler.records.clear()
+            for number in run_map(log_slowly, range(3)):
+                assert str(number) in [record.msg for record in handler.records], run_map
+        handler.records.clear()
+        job = pool.map_async(log_slowly, range(10))
+        eventually(job.ready, "the map finishes")
+        pool.terminate()
+        assert len(handler.records) == 10
+
+
+def test_result_arrives_although_a_handler_waits_for_its_reader(handler, monkeypatch):
+    monkeypatch.setattr(log_channel, "STALL_S", 0.05)
+    with mp.get_context("fork").Pool(1) as pool, handler.running:
+        assert pool.apply(log_slowly, [7]) == 7
+    eventually(lambda: handler.records, "the record is handled")
+
+
+def test_full_backlog_loses_no_record_and_retains_their_order(caplog, monkeypatch):
+    monkeypatch.setattr(log_channel, "BACKLOG_BYTES", 1)
+    texts = [f"{number:9999}" for number in range(500)]
+    with mp.get_context("fork").Pool(1) as pool:
+        pool.map(logging.getLogger("job").error, texts)
+        assert caplog.messages == texts
+
+
+class ServiceError(Exception):
+    def __init__(self, status, body):
+        super().__init__(f"{status}: {body}")
+
+
+class Unloadable:
+    def __reduce__(self):
+        return int, ("text",)
+
+    def __str__(self):
+        return "unloadable"
+
+
+def log_failures():
+    class LocalError(OSError):
+        pass
+
+    try:
+        try:
+            int(len("ab") + {}["key"])
+        except KeyError as error:
+            error.add_note("a note")
+            members = [ServiceError(503, "busy"), LocalError(2, "absent"), error]
+            raise ExceptionGroup("several", members[:2]) from error
+    except ExceptionGroup:
+        logging.getLogger("slow").exception("failed", extra={"parts": [Unloadable(), *members]})
+        return traceback.format_exc()
+
+
+def test_record_has_an_exception_that_formats_as_the_original(handler):
+    with mp.get_context("fork").Pool(1) as pool:
+        expected = pool.apply(log_failures)
+    (record,) = handler.records
+    assert "".join(traceback.format_exception(*record.exc_info)) == expected
+    assert [*map(str, record.parts)] == ["unloadable", "503: busy", "[Errno 2] absent", "'key'"]
+    assert type(record.parts[1]) is ServiceError

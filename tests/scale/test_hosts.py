@@ -475,6 +475,20 @@ def test_joblib(pool):
     assert found == [n * n for n in range(40)]
 
 
+def test_current_cluster_refuses_its_objects_only_while_an_application_is_open(pool):
+    def count(is_nested):
+        assert isinstance(cluster := dsm.current(), dsm.Cluster)
+        return cluster.submit(count, False).result() if is_nested else cluster.counter("n").add()
+
+    with etcd(1) as members, dsm.open(f"{members.address}/orders", host="unused"):
+        for is_nested in False, True:
+            with pytest.raises(dsm.UsageError, match=r"counter.*'orders'.*\.host"):
+                pool.submit(count, is_nested).result()
+        with pytest.raises(dsm.UsageError, match="'orders'"):
+            pool.submit(lambda: dsm.current()["key"]).result()
+    assert pool.submit(count, True).result()
+
+
 def test_hosts_share_regions_in_etcd(pool):
     with etcd(1) as members, dsm.open(f"{members.address}/shop", host="unused") as shop:
         visits = shop.region("visits", consistency="causal")

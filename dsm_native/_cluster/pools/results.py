@@ -147,6 +147,7 @@ class ResultIterator:
         self._ahead = (bound or AHEAD) * chunk
         self._refill = self._ahead // 2 if not bound else self._ahead - chunk  # unread results
         self._map.unread_max = min(self._map.least, self._ahead)  # until a result's size is known
+        self._pop = submitter.pop_after_records(self._map)
         self._changed = threading.Condition()
         self._feeding = True
         self._resume_at = ALL  # the number of results taken that wakes the reading thread
@@ -216,7 +217,7 @@ class ResultIterator:
         """
         end = None if timeout is None else deadline_of(timeout)
         results = self._map
-        while (entry := results.pop()) is MISSING:
+        while (entry := self._pop()) is MISSING:
             self._await_next(end)
         if self._advance is not None:
             self._report(self._advance)

@@ -383,6 +383,7 @@ class TaskRunner:
         if self._is_holding and ending.is_asked(self.endpoint.handle, ending.NODES):
             if self.endpoint.inside and self.endpoint.counts()[3]:  # the task may wait for the stop
                 ending.set_holding(self.endpoint.handle, ending.NODES, False)
+            self.subtasks.orphans.forget()
             self.subtasks.leaving = True
             return
         self._caretaker.start_if_due()
@@ -427,6 +428,7 @@ class TaskRunner:
 
     def stop_working(self) -> None:
         """From another thread, make `work` return. The wake-up can be missed, so repeat this."""
+        self.subtasks.orphans.forget()
         self.subtasks.leaving = True
         with contextlib.suppress(ClosedError):
             self.endpoint.wake()

@@ -128,7 +128,7 @@ cdef class BatchRun:
                 self.reply_with(endpoint.slow.encode_failure(origin_of(&self.message), error))
             else:
                 del item
-                if forked:
+                if forked or endpoint.parents:
                     endpoint.returned()
                 if encode_integer(result, &number) and not has_session(endpoint.handle,
                                                                        &self.kept_count):

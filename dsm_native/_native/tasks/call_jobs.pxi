@@ -21,6 +21,7 @@ cdef class Job:
     cdef OwnerEnd owner
     cdef readonly object _job     # the key in `owner.jobs`
     cdef readonly object _pool    # stays alive until the job is complete
+    cdef object defaults          # of the pool, with the server for its log records
     cdef tuple only_call
     cdef object function, items
     cdef object failure           # an error that replaces the remaining calls
@@ -101,6 +102,11 @@ cdef class Job:
             self.report_progress()
         return True
 
+    cdef int await_records(self) except -1:
+        if self.defaults is not None and (server := self.defaults.server) is not None:
+            server.await_records()
+        return 0
+
     cdef int report_progress(self) except -1:
         cdef Py_ssize_t steps
         if self.advance is not None and self.owner is not None:
@@ -129,6 +135,7 @@ cdef class CallJob(Job):
 
     cdef int set_callbacks(self, pool, callback, error_callback) except -1:
         self._pool, self.callback, self.error_callback = pool, callback, error_callback
+        self.defaults = getattr(pool, "_defaults", None)
         self.has_callbacks = callback is not None or error_callback is not None
         return 0
 
@@ -150,6 +157,8 @@ cdef class CallJob(Job):
         """Wait until the call has completed, or for `timeout` seconds."""
         if not self.is_complete:
             self.owner.wait(self, timeout)
+        if self.is_complete:
+            self.await_records()
 
     def get(self, timeout=None):
         """Return the result or raise the call's exception. Wait at most `timeout` seconds."""
@@ -160,6 +169,7 @@ cdef class CallJob(Job):
             with cython.critical_section(self.owner):
                 claim, self.claim = self.claim, None
             del claim
+        self.await_records()
         if self._success:
             return self._value
         raise self._value
@@ -219,7 +229,7 @@ cdef class StreamJob(Job):
 
     def __init__(self, pool, function, items, Py_ssize_t chunksize, bint is_ordered,
                  Py_ssize_t bound, bint returns_errors):
-        self.returns_errors = returns_errors
+        self.returns_errors, self.defaults = returns_errors, getattr(pool, "_defaults", None)
         self._pool, self.outcomes, self.is_ordered, self.bound = pool, {}, is_ordered, bound
         self.set_items(MODE_CALL if chunksize == 1 else MODE_MAP, function, items, chunksize)
         self.pace, self.is_iterated = PACE_NONE if bound else PACE_ALL, True
@@ -283,6 +293,7 @@ cdef class StreamJob(Job):
                 break
             if not self.await_outcome(timeout):
                 raise multiprocessing.TimeoutError
+        self.await_records()
         success, value, _ = <tuple>outcome
         if success:
             return value

@@ -123,6 +123,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef readonly object deferred_tasks   # tasks that arrived while a task was running
     cdef readonly list nested    # subtasks that have not started
     cdef readonly list deferred  # tasks that `slow.admit` has not let start, unclaimed
+    cdef readonly set parents    # the running tasks that have submitted any (nesting.py)
     cdef readonly int inside     # whether the main thread is inside a task
     cdef readonly uint64_t task  # the serial of its innermost task
     cdef readonly int depth      # the depth of that task
@@ -156,6 +157,7 @@ cdef class WorkerEndpoint(Mailbox):
         self.deferred_tasks = deque()
         self.nested = []
         self.deferred = []
+        self.parents = set()
         self.slow, self.relay = slow, relay
         self.incarnation = self.handle.incarnation()
         self.last = self.stuck = -1
@@ -707,9 +709,11 @@ cdef class WorkerEndpoint(Mailbox):
         return 0
 
     cpdef int returned(self) except -1:
-        """Exit this process if it is a child that a task forked and that has returned from it."""
+        """Follow the return of a task. A child that the task has forked exits here."""
         if forked:
             self.slow.end_fork()
+        if self.parents:
+            self.slow.subtasks.record_orphans()
         return 0
 
     def wait(self, uint32_t slices):

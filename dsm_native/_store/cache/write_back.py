@@ -20,6 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.exit_steps import add_step
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.suspension import run_unsuspended
 from dsm_native._native import hooks
@@ -28,7 +29,6 @@ from dsm_native._native.caches.cache import Entry
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header
 from dsm_native._native.parsing import Duration, optional_timeout
-from dsm_native._native.upstream import call_before_thread_pools_stop
 from dsm_native._store import attached
 from dsm_native._store.cache.cache import Cache
 from dsm_native._store.cache.contents import FAILURES
@@ -276,20 +276,18 @@ class WriteBackCache(Cache[Key, Value]):
 
 
 _caches: weakref.WeakValueDictionary[int, WriteBackCache[Any, Any]] = weakref.WeakValueDictionary()
+_saved_at_exit: set[int] = set()  # pids
 
 
 def _save_before_exit() -> None:
     """Save while a backing store can still use threads. Closing retries and reports failures."""
+    if os.getpid() in _saved_at_exit - attached.closing_last:  # a worker's handlers may write more
+        return
+    _saved_at_exit.add(os.getpid())
     for reference in _caches.valuerefs():
         with contextlib.suppress(DSMError):
             if (cache := reference()) is not None and cache._must_save_last():
                 cache.flush(FLUSH_S)
 
 
-def _save_if_closing_last() -> None:
-    if os.getpid() in attached.closing_last:  # the logs of a backing store are still open
-        _save_before_exit()
-
-
-call_before_thread_pools_stop(_save_before_exit)
-attached.before_child_closes.append(_save_if_closing_last)
+add_step("caches", _save_before_exit)

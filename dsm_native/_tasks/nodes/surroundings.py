@@ -107,6 +107,7 @@ class Watch:
         encoded: The surroundings of the next task.
         newest: The highest number of a function so far.
         defaults: The seeds and the logging. The scheduler closes it.
+        tokens: Those of the submitters that its tasks have had.
     """
 
     def __init__(
@@ -119,6 +120,7 @@ class Watch:
         self.encoded: tuple[bytes, int, Any] | None = None
         self.newest = 0
         self.defaults = Defaults()
+        self.tokens: set[str] = set()
         self._state = SubmitterState()
         self._renewed = self._opened = -1
         self._submitter: object = None
@@ -147,6 +149,7 @@ class Watch:
         self._shell = find_autoreloading_shell()
         self._cell = self._shell and self._shell.execution_count
         self._submitter = current.environment.submitter
+        self.tokens.add(current.environment.submitter.token)
         self._state, self._renewed, self._opened = state, renewed, opened
         self.newest = max(self.newest, function)
         return is_changed

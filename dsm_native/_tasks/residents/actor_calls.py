@@ -25,11 +25,13 @@ from typing import Any, NoReturn, TypeVar
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.ending import ACTORS, is_asked
+from dsm_native._base.giving_up import find_given_up, note_inputs, note_timeout
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.restart import describe_exit
 from dsm_native._base.threads import Thread, green
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.forks import note_submission
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive
 from dsm_native._native.weak_set import WeakSet
@@ -69,12 +71,16 @@ class ActorFuture(ResidentFuture[Result]):
     """The `concurrent.futures.Future` of one call of an actor's method."""
 
     _number = 0  # 0 until the call is sent
-    _has_timed_out = False  # whether a wait has timed out, so that no exit waits
 
     def __init__(self, link: Link, method: str) -> None:
         super().__init__(link.caller.callbacks)
         self._link, self._method = link, method
         self._shared: list[Any] = []  # the memory to which the call refers
+
+    def _list_ahead(self) -> list[Any]:
+        """Return the unfinished calls that run before this one, for _base/giving_up.py."""
+        calls = self._link.list_calls()
+        return calls[: calls.index(self)] if self in calls else []
 
     def _refer(self, value: Any) -> Any:
         return refer(self._shared, value)
@@ -123,7 +129,7 @@ class ActorFuture(ResidentFuture[Result]):
             try:
                 super()._await_until(deadline)
             except TimeoutError:
-                self._has_timed_out = True
+                note_timeout(self)
                 raise
 
     def running(self) -> bool:
@@ -180,11 +186,13 @@ class Link:
                 raise error
             self._fields = fields
             self._watch_process(Resident(*fields))
+        note_submission()
         future: ActorFuture[Any] = ActorFuture(self, method)
         values = (*args, *kwargs.values()) if kwargs else args
         sources: Sources = {}
         if not (is_plain := messages.ATOMS.issuperset(map(type, values))):
             sources, args, kwargs = take_futures(args, kwargs)
+            note_inputs(future, sources)
         body = messages.encode(self._handle, (method, args, kwargs), is_plain, future._refer)
         with self._lock:
             if not sources and not self._held:
@@ -208,13 +216,15 @@ class Link:
         """Whether any call is held or unanswered."""
         return bool(self._held or self.sent)
 
-    def await_calls(self) -> None:
-        """Wait for the present calls, unless they are behind one whose `result` has timed out."""
+    def list_calls(self) -> list[ActorFuture[Any]]:
+        """Return the held and unanswered calls in order."""
         with self._lock:
-            held = self._held.copy()
-            calls = [*self.sent.copy(), *(future for future, _, _ in held)]
-        inputs = [source for _, sources, _ in held for source in sources]
-        if all(one.done() for one in (*calls, *inputs) if getattr(one, "_has_timed_out", False)):
+            return [*self.sent.copy(), *(future for future, _, _ in self._held.copy())]
+
+    def await_calls(self) -> None:
+        """Wait for the present calls, unless the program has given up one of them."""
+        calls, is_given_up = self.list_calls(), find_given_up()
+        if all(one.done() for one in calls if is_given_up(one)):
             for future in calls:
                 future._await(None)
 

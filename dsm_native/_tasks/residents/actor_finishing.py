@@ -6,8 +6,7 @@ An actor may end right afterwards, and would drop its queued calls. The rules ar
 
 from __future__ import annotations
 
-from dsm_native._base.normal_exit import is_exit_normal, waiting_at_exit
-from dsm_native._native import upstream
+from dsm_native._base.exit_steps import add_step, is_exit_normal
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header
 from dsm_native._store import attached
@@ -36,9 +35,7 @@ def finish_actor_calls(handle: Handle | None = None) -> None:
 
 def _finish_before_exit() -> None:
     if is_exit_normal():
-        with waiting_at_exit():
-            finish_actor_calls()
+        finish_actor_calls()
 
 
-upstream.call_before_threads_are_joined(_finish_before_exit)
-attached.before_child_closes.append(_finish_before_exit)
+add_step("actors", _finish_before_exit)

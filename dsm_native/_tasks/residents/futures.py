@@ -8,6 +8,7 @@ from concurrent import futures
 from typing import Any, TypeVar
 
 from dsm_native._base.deadline import deadline_after, time_left
+from dsm_native._native.forks import note_wait
 from dsm_native._native.parsing import Duration
 from dsm_native._native.tasks.completion import keep
 from dsm_native._native.values import stored_names
@@ -71,6 +72,7 @@ class ResidentFuture(LazyFuture[Result]):
 
     def _await(self, timeout: Duration | None) -> None:
         if self._state == "PENDING":
+            note_wait()
             self._await_until(deadline_after(timeout))
 
     def _await_until(self, deadline: float) -> None:

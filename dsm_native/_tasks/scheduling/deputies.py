@@ -50,6 +50,7 @@ from dsm_native._tasks.nodes.subprocesses import (
     kill_on_close,
 )
 from dsm_native._tasks.scheduling.nesting import ORPHAN_GRACE_S, Run, Subtasks
+from dsm_native._tasks.scheduling.orphans import has_orphans
 from dsm_native.exceptions import ClosedError
 
 POLL_S = 0.02  # between checks of the attempt
@@ -241,6 +242,8 @@ class Deputies:
         """End the deputies that have been unused for a while, without waiting for them."""
         with self._lock, contextlib.suppress(RuntimeError):  # no thread can be started now
             while self._idle and time.monotonic() - self._idle[0].idle_since > IDLE_S:
+                if has_orphans(self._endpoint.handle, self._idle[0].program):
+                    break  # this deputy may be the process that has submitted them
                 Thread(self._idle[0].end).start()
                 self._idle.popleft()
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import Any, ParamSpec, TypeVar
 
+from dsm_native._base.exit_steps import stems_from_ctrl_c
 from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.task_settings import TaskSettings, check_settings
 from dsm_native._native.parsing import Count, Duration, deadline_of
@@ -162,9 +163,9 @@ class ClusterExecutor(futures.Executor):
         self._submitter.shutdown(wait, cancel_futures=cancel_futures)
         self._broadcasts.release()
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, _kind: object = None, error: object = None, _trace: object = None) -> None:
         """Call `shutdown`. After Ctrl-C in the block, abandon the executor's tasks first."""
-        if kind is not None and issubclass(kind, KeyboardInterrupt):
+        if stems_from_ctrl_c(error):
             self._submitter.abandon()
         self.shutdown()
 

@@ -1,18 +1,20 @@
 """Waits for the submitted tasks when a program closes a cluster or exits.
 
-The wait covers the tasks of `Cluster.submit` and of executors that exist at its start, and their
-callbacks. Those cannot submit meanwhile, and a thread that keeps submitting cannot prolong it.
-The program has given up on a task whose `result` has timed out. After an exception or Ctrl-C,
-nothing waits, and the tasks end with their scheduler.
+The wait covers the tasks of `Cluster.submit` and of executors that exist at its start, with their
+subtasks and callbacks. Callbacks cannot submit meanwhile, and a thread that keeps submitting cannot
+prolong the wait. It omits the tasks that the program has given up (_base/giving_up.py). After an
+exception or Ctrl-C, nothing waits, and the tasks end with their scheduler.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._base.normal_exit import is_exit_normal, waiting_at_exit
-from dsm_native._native import upstream
+from dsm_native._base import ending
+from dsm_native._base.exit_steps import add_step, is_exit_normal
+from dsm_native._base.giving_up import find_given_up
 from dsm_native._store import attached
+from dsm_native._tasks.scheduling.orphans import has_orphans
 from dsm_native._tasks.scheduling.scheduler import Scheduler, unfinished
 from dsm_native._tasks.scheduling.submitter import Submitter, executors
 from dsm_native.exceptions import ClosedError
@@ -44,7 +46,8 @@ def _list_submitters(scheduler: Scheduler) -> list[Submitter]:
 
 
 def _wait_for(scheduler: Scheduler, futures: list[Any], maps: list[Any]) -> None:
-    awaited = [future for future in futures if not future._has_timed_out]
+    is_given_up = find_given_up()
+    awaited = [future for future in futures if not is_given_up(future)]
 
     def is_finished() -> bool:
         for _ in range(len(awaited)):
@@ -53,11 +56,15 @@ def _wait_for(scheduler: Scheduler, futures: list[Any], maps: list[Any]) -> None
             awaited.pop()
         return not any(results.missing for results in maps)
 
-    if not is_finished():
-        for future in futures:
-            if future._has_timed_out:  # the other tasks may need its node
-                future.interrupt(force=True)
+    def has_any_orphans(_waited: float = 0) -> bool:
+        tokens = scheduler.watch.tokens.copy() if attached.own() is None else ()
+        return any(has_orphans(scheduler._handle, token) for token in tokens)
+
+    if not is_finished() or has_any_orphans():
+        for future in filter(is_given_up, futures):
+            future.interrupt(force=True)  # the other tasks may need its node
         scheduler.wait_until(is_finished, None)
+        ending.poll(has_any_orphans)
     for submitter in _list_submitters(scheduler):
         submitter.callbacks.wait()
 
@@ -67,15 +74,11 @@ def _finish_before_exit() -> None:
     submitters = list(executors.get())
     for submitter in submitters:
         submitter.shutdown(wait=False)
-    if not is_exit_normal():
-        return
-    clusters: list[Any] = attached.clusters()
-    with waiting_at_exit():
-        for cluster in clusters:
-            cluster._finish_tasks()
-        for scheduler in unfinished | {submitter.scheduler for submitter in submitters}:
+    if is_exit_normal():
+        clusters: list[Any] = attached.clusters()
+        current = [one._scheduler for one in clusters if one._scheduler and not attached.own()]
+        for scheduler in {*current, *unfinished, *(one.scheduler for one in submitters)}:
             finish_tasks(scheduler)
 
 
-upstream.call_before_threads_are_joined(_finish_before_exit)
-attached.before_child_closes.append(_finish_before_exit)
+add_step("tasks", _finish_before_exit)

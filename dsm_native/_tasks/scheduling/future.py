@@ -7,12 +7,14 @@ stays in shared memory until then.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
+from dsm_native._base.giving_up import note_timeout
 from dsm_native._base.threads import guarded
 from dsm_native._base.validation import check_flag
+from dsm_native._native.forks import note_interrupt, note_wait
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks import task_lock
 from dsm_native._native.tasks.completion import Condition, call_holding, complete, keep
@@ -50,6 +52,8 @@ class LazyFuture(futures.Future[Result]):
     """
 
     _get_snapshot = snapshot_of
+    _inputs: Sequence[Any] = ()  # see _base/giving_up.py
+    _has_timed_out = False
 
     def __init__(self, callbacks: Calls) -> None:
         # The base class's constructor would create a condition that Ctrl-C can leave locked.
@@ -148,7 +152,6 @@ class TaskFuture(LazyFuture[Result]):
     _unread: Task | None
     _read_bytes = 0
     _is_interrupted = False  # whether the future is cancelled when its task ends
-    _has_timed_out = False  # whether a wait has timed out, so that no exit waits (finishing.py)
     _dependents: list[Any] | None = None  # see dependencies.py
     _shared: Input | None = None  # the result, while it is in shared memory
 
@@ -327,12 +330,15 @@ class TaskFuture(LazyFuture[Result]):
         if self._state in _UNFINISHED:
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
             try:
+                note_wait()
                 if not self._scheduler.wait_until(self.done, optional_timeout(timeout), sleepers):
-                    self._has_timed_out = True
+                    note_timeout(self)
                     raise TimeoutError
             except KeyboardInterrupt:
                 self._scheduler.abandon(self)
+                note_interrupt()
                 raise
+        self._submitter.await_records()
 
     def _read(self) -> None:
         unread = self._unread

@@ -129,7 +129,7 @@ def submit_all(submitter: Submitter, supply: Supply) -> MapResults:
 
 def results_of(submitter: Submitter, map_results: MapResults, end: float | None) -> Iterator[Any]:
     """Yield the results in order until the deadline `end`, retaining none of them."""
-    pop = map_results.pop
+    pop = submitter.pop_after_records(map_results)
     try:
         for _ in range(map_results.created):
             while (entry := pop()) is MISSING:
@@ -198,8 +198,9 @@ def buffered_results(
         refill_at = refill()
         if is_batched := bool(results.created or not dependent):
             yield None
+        pop = submitter.pop_after_records(results)
         while results.taken < results.created:
-            while (entry := results.pop()) is MISSING:
+            while (entry := pop()) is MISSING:
                 refill_at = refill()
                 if not scheduler.wait_until(results.has_next, _time_until(end)):
                     raise TimeoutError
@@ -260,6 +261,7 @@ def each_of(submitter: Submitter, map_results: MapResults) -> list[Any]:
     finally:
         if map_results.missing:
             submitter.scheduler.abandon(map_results)
+    submitter.await_records()
     return map_results.decode_arrived(partial(_result_or_exception, submitter))
 
 
@@ -317,6 +319,7 @@ class MapFuture(LazyFuture[list[Any]]):
                 self.done, optional_timeout(timeout)
             ):
                 raise TimeoutError
+            self._submitter.await_records()
         except KeyboardInterrupt:
             self._submitter.scheduler.abandon(self._map)
             raise
@@ -410,9 +413,10 @@ def run_map(
     """
     submitter.scheduler.maps.report(supply, 0, total)
     try:
-        return _run(submitter, supply, progress, on_failure)
+        results = _run(submitter, supply, progress, on_failure)
     except Exception as error:  # from a task, the iterable or `progress`
         _cancel_and_wait(submitter.scheduler, supply.receiver)
+        submitter.await_records()
         if isinstance(error.__cause__, RemoteTraceback):
             error.__traceback__ = None  # the cause has the remote traceback
         raise
@@ -421,6 +425,8 @@ def run_map(
         if supply.receiver.missing:
             submitter.scheduler.abandon(supply.receiver)
             submitter.maps.discard(supply.receiver)  # setup may have been interrupted
+    submitter.await_records()
+    return results
 
 
 def _run(

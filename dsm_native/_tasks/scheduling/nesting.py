@@ -34,8 +34,10 @@ from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._store import attached
+from dsm_native._tasks.nodes import preparation
 from dsm_native._tasks.nodes.strays import kill_strays
 from dsm_native._tasks.scheduling.interrupts import Interrupts
+from dsm_native._tasks.scheduling.orphans import Orphans
 from dsm_native.exceptions import ClosedError, UsageError
 
 DEPTH_MAX = 100
@@ -56,6 +58,7 @@ class Run:
         self.deputy = 0  # the pid of the process that runs the task, if that is another one
         self.waits = 0  # the threads of that process that wait for subtasks
         self.submitted: deque[Task] = deque()
+        self.awaited: deque[Task] = deque()  # those for which the program's exit waits
         self._used, self._since = "", 0.0  # the CPU time, and when it last increased
 
     def add(self, task: Task) -> None:
@@ -87,6 +90,7 @@ class Subtasks:
         self.pid = os.getpid()
         self.is_deputy = endpoint.relay is not None
         self.interrupts = Interrupts(endpoint)
+        self.orphans = Orphans(endpoint.handle)
         self.leaving = False  # whether the process is to be replaced when its tasks finish
         self.timed_count = 0  # of the submitted tasks that have a timeout
         self._main = Run(0)
@@ -99,6 +103,7 @@ class Subtasks:
     def _main_run(self) -> Run:
         """Return the main thread's task. Threads that a task has started count as that task."""
         if self._main.serial != self._endpoint.task:
+            self._endpoint.parents.discard(self._main)  # a thread has outlived its task
             self._main = Run(self._endpoint.depth, self._endpoint.task, self._main_thread)
         return self._main
 
@@ -108,7 +113,29 @@ class Subtasks:
 
     def commit_result(self) -> bool:
         """See the function `commit_result`."""
-        return self._endpoint.commit(self.current_run().entry)
+        run = self.current_run()
+        run.awaited.clear()  # no exit waits for a detached task
+        return self._endpoint.commit(run.entry)
+
+    def note_awaited(self, task: Task) -> None:
+        """Record a subtask that must finish even if the calling task returns first."""
+        run = self.current_run()
+        with contextlib.suppress(IndexError):
+            while (first := run.awaited.popleft()).receiver is None:
+                pass
+            run.awaited.appendleft(first)
+        run.awaited.append(task)
+        self._endpoint.parents.add(run)
+
+    def record_orphans(self) -> None:
+        """Announce the unfinished subtasks of the calling task, which has returned."""
+        run = self.current_run()
+        self._endpoint.parents.discard(run)
+        tasks, run.awaited = run.awaited, deque()
+        is_stopped = run is self._main and self._endpoint.unwanted()
+        if tasks and not is_stopped and preparation.submitter is not None:
+            futures = [future for task in tasks.copy() if (future := task.receiver) is not None]
+            self.orphans.add(preparation.submitter.token, futures)
 
     @property
     def depth(self) -> int:
@@ -145,8 +172,8 @@ class Subtasks:
 
     @property
     def idle(self) -> bool:
-        """Whether no thread other than the main thread is running a task."""
-        return not self._runs
+        """Whether no thread other than the main thread is running a task, and no orphan is left."""
+        return not self._runs and not self.orphans.futures
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:

@@ -332,6 +332,8 @@ class Scheduler:
             has_results = True  # a failure completes further futures
             self.dependencies.advance()
             feed_common(self._backlog, self.channels, self._wakeup)
+        if self._subtasks is not None and self._subtasks.orphans.futures:
+            self._subtasks.orphans.release_finished()
         self.release_unused()
         self._result_pump.wake_sleepers()
         if self._backlog:

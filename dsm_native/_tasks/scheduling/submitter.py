@@ -14,6 +14,7 @@ from concurrent.futures import CancelledError
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.giving_up import note_inputs
 from dsm_native._base.memory_limit import Limited, MemoryLimit
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
@@ -21,6 +22,7 @@ from dsm_native._base.spare_nodes import remove_idle, with_added_nodes
 from dsm_native._base.task_settings import TaskSettings
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
+from dsm_native._native.forks import note_submission
 from dsm_native._native.tasks.mailbox import ERROR, ITEM_PICKLE, REFUSED, plain
 from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
 from dsm_native._native.weak_set import WeakSet
@@ -130,6 +132,7 @@ class Submitter:
             if not sources:
                 scheduler.submit((task,), lane)
             else:
+                note_inputs(future, sources)
                 dependent = Dependent(task, sources, lane, self.settings.read_only_args)
                 scheduler.submit_dependent(dependent, sources)
         except BaseException:  # the caller gets no future, so nothing else could end the task
@@ -137,6 +140,8 @@ class Submitter:
             if not scheduler.withdraw(task):
                 scheduler.abandon(future)
             raise
+        if scheduler._subtasks is not None and (self.at_exit or self in scheduler.submitters):
+            scheduler._subtasks.note_awaited(task)
         return future
 
     def prepare(self, fn: Callable[..., Any], counted: bool = True) -> Function:
@@ -181,6 +186,7 @@ class Submitter:
 
     def check(self) -> None:
         """Raise if no task can be submitted."""
+        note_submission()
         if self.scheduler.foreign:
             with self._lock:
                 if self.scheduler.foreign:
@@ -202,6 +208,25 @@ class Submitter:
             elif task.kind == ERROR and task.position is not None and self.names_items:
                 note_item(value, task.position)
         return succeeded, value
+
+    def await_records(self) -> None:
+        """Wait until the log records of the finished tasks are handled."""
+        if (server := self.scheduler.watch.defaults.server) is not None:
+            server.await_records()
+
+    def pop_after_records(self, map_results: MapResults) -> Callable[[], Any]:
+        """Return a function like `map_results.pop`, which the log records of its entry precede."""
+        server, covered = self.scheduler.watch.defaults.server, -1
+
+        def pop() -> Any:
+            nonlocal covered
+            entry = map_results.pop()
+            if (finished := map_results.created - map_results.missing) != covered:
+                self.await_records()
+                covered = finished
+            return entry
+
+        return map_results.pop if server is None else pop
 
     def result_of(self, entry: Any) -> Any:
         """Return the result for an entry of a `MapResults`, or raise its exception."""
@@ -231,6 +256,7 @@ class Submitter:
         if wait:
             with contextlib.suppress(ClosedError):  # closing the cluster ended all tasks
                 self.scheduler.wait_until(self.is_idle, None)
+            self.await_records()
             self.callbacks.close()
 
     def abandon(self) -> None:

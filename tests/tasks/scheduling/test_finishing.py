@@ -22,6 +22,18 @@ def interrupt_submitter(pid):
     time.sleep(0.2)
     os.kill(pid, signal.SIGINT)
     time.sleep(600)
+def fan_out(_=None, depth=1):
+    if depth > 1:
+        dsm.current().submit(fan_out, None, depth - 1)
+    else:
+        save_all(dsm.current())
+def give_up(future):
+    try: future.result(0.01)
+    except TimeoutError: pass
+def press_ctrl_c():
+    try: os.kill(os.getpid(), signal.SIGINT); time.sleep(600)
+    except KeyboardInterrupt: pass
+signal.signal(signal.SIGINT, signal.default_int_handler)
 cluster = dsm.open(sys.argv[1], nodes=1, stripes=16, linger=0)
 """
 GIVE_UP = """
@@ -64,6 +76,17 @@ threading.Thread(target=asyncio.run, args=(serve(),)).start()
         LATE_THREAD,
         "save_all(dsm.Cluster(nodes=1)); gc.collect()",
         "save_all(dsm.Cluster(nodes=1).executor()); gc.collect()",
+        "cluster.submit(fan_out, None, 3).result()",
+        "with cluster: cluster.map(fan_out, [0])",
+        "cluster.executor(max_tasks_per_child=1).submit(fan_out)",
+        "cluster.submit(abs, 1); press_ctrl_c(); save_all(cluster)",
+        # Another task needs the input of the one that is given up.
+        "shared = cluster.submit(time.sleep, 0.2); give_up(cluster.submit(str, shared))\n"
+        "cluster.submit(lambda _: [*map(save, range(5))], shared)",
+        # The callback of a task submits to an executor, in either order of their imports.
+        "import dsm_native.mp; future = cluster.submit(time.sleep, 0.2)\n"
+        "pool = dsm.mp.get_context('fork').ProcessPoolExecutor(1); pool.submit(int).result()\n"
+        "future.add_done_callback(lambda _: save_all(pool))",
     ],
 )
 def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
@@ -80,6 +103,17 @@ def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
         "cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster)",
         "cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster); cluster.close()",
         GIVE_UP,
+        "give_up(cluster.submit(save, cluster.submit(str, cluster.submit(time.sleep, 600))))",
+        "give_up(last := cluster.submit(save, cluster.submit(time.sleep, 600))); last.cancel()",
+        "first, second = (cluster.submit(time.sleep, 600) for _ in 'ab')\n"
+        "cluster.submit(max, first, second); give_up(first)",
+        "cluster.submit(lambda: give_up(dsm.current().submit(time.sleep, 600))).result()",
+        "cluster.submit(time.sleep, 600); save_all(cluster); press_ctrl_c(); sys.exit(1)",
+        "with cluster: cluster.submit(time.sleep, 600); press_ctrl_c(); sys.exit()",
+        "future = cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster)\n"
+        "signal.signal(signal.SIGINT, lambda *_: sys.exit(1)); future.result()",
+        "import dsm_native.mp; pool = dsm.mp.get_context('fork').ProcessPoolExecutor(1)\n"
+        "pool.submit(time.sleep, 600); save_all(pool); press_ctrl_c()",
     ],
 )
 def test_other_endings_do_not_wait(name, tmp_path, ending):
@@ -94,9 +128,6 @@ class Saver:
     def interrupt(self, pid): interrupt_submitter(pid)
 def queue_saves(actor):
     return [actor.save(number) for number in range(5)]
-def give_up(future):
-    try: future.result(0.01)
-    except TimeoutError: pass
 """
 
 
@@ -128,6 +159,10 @@ def test_normal_ending_finishes_the_calls_of_actors(name, tmp_path, ending):
         "give_up(one.sleep(600)); queue_saves(one)",
         "give_up(task := cluster.submit(time.sleep, 600)); one.save(task)",
         "one.interrupt(os.getpid()); queue_saves(one)",
+        "give_up(one.save(cluster.submit(time.sleep, 600)))",
+        "give_up(cluster.submit(save, one.sleep(600)))",
+        "give_up(one.sleep(600)); cluster.submit(save, one.sleep(0))",
+        "one.sleep(600); queue_saves(one); press_ctrl_c()",
     ],
 )
 def test_other_endings_do_not_wait_for_an_actor(name, tmp_path, ending):
