@@ -1,59 +1,206 @@
-# Part of frozen.pyx: delays the reuse of the addresses of views.
+# Part of frozen.pyx: gives each view an address that no earlier view has had.
 #
 # Serializers remember containers by `id`, because a built-in container keeps its items alive. A
-# view does not. The memory of a freed view therefore waits in a ring, where it refers to no image.
-# Without the GIL, threads use different rings as far as possible.
+# view does not. Views therefore take their addresses in order from a large range, of which only the
+# chunks in use are mapped. The range starts again after 4 GiB, and then skips the pages in use.
+#
+# A *lane* fills one page at a time. If its latest view has been freed, the next one starts only
+# eight bytes later. Short-lived views thus stay in the CPU's cache, and use little of the range.
+#
+# Without the GIL, another thread may still read the header of a freed object, so only Python's
+# allocator is safe. The reuse of a view's memory is then only delayed, as it is if no chunk can be
+# mapped. The GIL protects everything else in this file.
 
 cdef extern from "Python.h":
     """
     #define DSM_DELAYED_VIEWS 4096
     #define DSM_VIEW_RINGS 64
-    typedef struct { size_t next; void *spare, *blocks[DSM_DELAYED_VIEWS]; } dsm_view_ring;
+    static struct { size_t next; void *blocks[DSM_DELAYED_VIEWS]; } dsm_view_rings[DSM_VIEW_RINGS];
 
-    #ifdef Py_GIL_DISABLED
-    static dsm_view_ring dsm_view_rings[DSM_VIEW_RINGS];
-
-    static void dsm_free_view(void *view) {
-      dsm_view_ring *ring = &dsm_view_rings[PyThreadState_Get()->id % DSM_VIEW_RINGS];
+    static void dsm_free_view_later(void *view) {
+      __auto_type ring = &dsm_view_rings[PyThreadState_Get()->id % DSM_VIEW_RINGS];
       size_t index = __atomic_load_n(&ring->next, __ATOMIC_RELAXED);
       __atomic_store_n(&ring->next, (index + 1) % DSM_DELAYED_VIEWS, __ATOMIC_RELAXED);
       PyObject_Free(__atomic_exchange_n(&ring->blocks[index], view, __ATOMIC_ACQ_REL));
     }
-    #define dsm_allocate_view PyType_GenericAlloc
-    #else
-    static dsm_view_ring dsm_views;
-
-    static void dsm_free_view(void *view) {
-      void **oldest = &dsm_views.blocks[dsm_views.next++ % DSM_DELAYED_VIEWS];
-      if (dsm_views.spare != NULL) PyObject_Free(dsm_views.spare);
-      dsm_views.spare = *oldest;
-      *oldest = view;
-      char *next = dsm_views.blocks[dsm_views.next % DSM_DELAYED_VIEWS];
-      for (int line = 0; next != NULL && line < 3; line++) __builtin_prefetch(next + 64 * line, 1);
+    static void dsm_set_allocator(PyObject *kind, void *allocate, void *release) {
+      ((PyTypeObject *)kind)->tp_alloc = (allocfunc)allocate;
+      ((PyTypeObject *)kind)->tp_free = (freefunc)release;
     }
-    /* Bypassing the allocator makes up for the colder memory. All views have the same size. */
-    static PyObject *dsm_allocate_view(PyTypeObject *kind, Py_ssize_t count) {
-      void *block = dsm_views.spare;
-      if (block == NULL) return PyType_GenericAlloc(kind, count);
-      dsm_views.spare = NULL;
-      return PyObject_Init(memset(block, 0, (size_t)kind->tp_basicsize), kind);
-    }
-    #endif
-
-    static void dsm_delay_reuse(PyObject *kind) {
-      ((PyTypeObject *)kind)->tp_alloc = dsm_allocate_view;
-      ((PyTypeObject *)kind)->tp_free = dsm_free_view;
-    }
+    #define dsm_start_object(block, kind) PyObject_Init((PyObject *)(block), (PyTypeObject *)(kind))
+    #define dsm_allocate_object(kind) PyType_GenericAlloc((PyTypeObject *)(kind), 0)
     """
-    void dsm_delay_reuse(object kind)
+    void dsm_free_view_later(void *view) noexcept
+    void dsm_set_allocator(object kind, void *allocate, void *release) noexcept
+    PyObject *dsm_start_object(void *block, void *kind) noexcept
+    PyObject *dsm_allocate_object(void *kind) noexcept
+    int count_trailing_zeros "__builtin_ctzll"(uint64_t word) noexcept
+
+cdef extern from "<sys/mman.h>":
+    enum: MREMAP_FIXED, MREMAP_MAYMOVE
+    void *map_memory "mmap"(void *, size_t, int, int, int, long) noexcept
+    void *mremap(void *, size_t, size_t, int, ...) noexcept
+
+cdef enum:
+    LANES = 8
+    CHUNK_PAGES = 64
+    RANGE_CHUNKS = 1 << 14  # isolated ones use an eighth of the default vm.max_map_count
+    WAITING_CHUNKS = 8  # that may become empty soon, and so retain their free pages
+    PAUSED_VIEWS = 1 << 20  # between two searches of a range that has no free page
+
+cdef struct Chunk:
+    uint64_t used  # a bit for each page that has a user, or that is reserved for a lane
+    uint64_t freed  # a bit for each unused page that the kernel has not got back
+    uint16_t users[CHUNK_PAGES]  # the views in each page, and its lane
+
+cdef struct ViewRange:
+    size_t start, view_bytes, page_bits, chunk_bytes
+    size_t cursors[LANES]  # the address of a lane's view, or of its next one if it is idle
+    size_t ends[LANES]  # of their pages
+    unsigned idle, turn  # a bit for each lane; the counter of the lanes that leave a view behind
+    size_t current, spare, pause  # an index of `chunks`; the address of an empty chunk, or 0
+    uint64_t reserved  # the remaining pages of the current chunk
+    size_t waiting[WAITING_CHUNKS]
+    unsigned waiting_count
+    Chunk *chunks[RANGE_CHUNKS]
+
+cdef ViewRange views
 
 
-cdef int delay_reuse(tuple kinds) except -1:
-    for kind in kinds:
-        if kind.__basicsize__ != (<object>View).__basicsize__:
-            raise SystemError(f"a {kind.__name__} cannot reuse the memory of other views")
-        dsm_delay_reuse(kind)
+cdef void *map_chunk(size_t address) noexcept:
+    return map_memory(<void *>address, views.chunk_bytes, PROT_READ | PROT_WRITE,
+                      MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)
+
+
+cdef Chunk *create_chunk(size_t address) noexcept:
+    cdef size_t size = views.chunk_bytes
+    cdef void *memory = map_chunk(address)
+    cdef Chunk *chunk = NULL
+    if <size_t>memory == address and views.spare:  # moving its pages saves a fault for each
+        if mremap(<void *>views.spare, size, size, MREMAP_MAYMOVE | MREMAP_FIXED, memory) != memory:
+            munmap(<void *>views.spare, size)
+            address = 0
+        views.spare = 0
+    if <size_t>memory == address:
+        chunk = <Chunk *>calloc(1, sizeof(Chunk))
+    if chunk == NULL and memory != MAP_FAILED:
+        munmap(memory, size)
+    return chunk
+
+
+cdef size_t take_page() noexcept:
+    # Returns the address of the next free page, which has its lane as a user, or 0.
+    cdef size_t index
+    cdef Chunk *chunk
+    for _ in range(RANGE_CHUNKS):
+        if views.reserved:
+            index = count_trailing_zeros(views.reserved)
+            views.reserved &= views.reserved - 1
+            views.chunks[views.current].users[index] = 1
+            return views.start + views.current * views.chunk_bytes + (index << views.page_bits)
+        views.current = index = (views.current + 1) % RANGE_CHUNKS
+        if views.chunks[index] == NULL:
+            views.chunks[index] = create_chunk(views.start + index * views.chunk_bytes)
+        chunk = views.chunks[index]
+        if chunk != NULL:
+            views.reserved, chunk.used, chunk.freed = ~chunk.used, <uint64_t>-1, 0
+    views.pause = PAUSED_VIEWS
     return 0
 
 
-delay_reuse((FrozenDict, FrozenList, FrozenSet))
+cdef void discard_freed_pages(size_t index) noexcept:
+    cdef Chunk *chunk = views.chunks[index]
+    cdef uint64_t run
+    while chunk != NULL and chunk.freed:
+        run = chunk.freed & ~(chunk.freed + (chunk.freed & -chunk.freed))
+        chunk.freed ^= run
+        madvise(<void *>(views.start + index * views.chunk_bytes
+                         + (<size_t>count_trailing_zeros(run) << views.page_bits)),
+                <size_t>count_ones(run) << views.page_bits, MADV_DONTNEED)
+
+
+cdef void free_page(size_t index, uint64_t bit) noexcept:
+    cdef Chunk *chunk = views.chunks[index]
+    cdef size_t *oldest = &views.waiting[views.waiting_count % WAITING_CHUNKS]
+    chunk.used ^= bit
+    if chunk.used == 0:
+        if views.spare:
+            munmap(<void *>views.spare, views.chunk_bytes)
+        views.spare, views.chunks[index] = views.start + index * views.chunk_bytes, NULL
+        free(chunk)
+        return
+    if chunk.freed == 0:
+        discard_freed_pages(oldest[0])
+        oldest[0] = index
+        views.waiting_count += 1
+    chunk.freed |= bit
+
+
+cdef inline uint16_t *find_users(size_t page) noexcept:
+    return &views.chunks[page // CHUNK_PAGES].users[page % CHUNK_PAGES]
+
+
+cdef inline void leave_page(size_t address) noexcept:
+    cdef size_t page = (address - views.start) >> views.page_bits
+    cdef uint16_t *users = find_users(page)
+    users[0] -= 1
+    if users[0] == 0:
+        free_page(page // CHUNK_PAGES, <uint64_t>1 << page % CHUNK_PAGES)
+
+
+cdef PyObject *allocate_view(void *kind, Py_ssize_t count) noexcept:
+    cdef unsigned lane
+    cdef size_t address
+    if not HAS_GIL:
+        return dsm_allocate_object(kind)
+    if views.idle:
+        lane = count_trailing_zeros(views.idle)
+        address = views.cursors[lane]
+    else:
+        views.turn += 1
+        lane = views.turn % LANES
+        address = views.cursors[lane] + views.view_bytes
+    if address + views.view_bytes > views.ends[lane]:
+        address = 0 if views.pause else take_page()
+        if address == 0:
+            views.pause -= 1
+            return dsm_allocate_object(kind)
+        if views.ends[lane]:
+            leave_page(views.ends[lane] - 1)
+        views.ends[lane] = address + (<size_t>1 << views.page_bits)
+    views.cursors[lane] = address
+    views.idle &= ~(1 << lane)
+    find_users((address - views.start) >> views.page_bits)[0] += 1
+    return dsm_start_object(memset(<void *>address, 0, views.view_bytes), kind)
+
+
+cdef void free_view(void *view) noexcept:
+    cdef size_t address = <size_t>view
+    cdef unsigned lane
+    cdef size_t offset = address - views.start
+    if not HAS_GIL or offset >= RANGE_CHUNKS * views.chunk_bytes or (
+            views.chunks[(offset >> views.page_bits) // CHUNK_PAGES] == NULL):
+        dsm_free_view_later(view)
+        return
+    for lane in range(LANES):
+        if views.cursors[lane] == address:
+            views.cursors[lane] += sizeof(void *)
+            views.idle |= 1 << lane
+            break
+    leave_page(address)
+
+
+cdef int prevent_reuse(tuple kinds) except -1:
+    views.view_bytes, views.idle = (<object>View).__basicsize__, (1 << LANES) - 1
+    views.page_bits = count_trailing_zeros(mmap.PAGESIZE)
+    views.chunk_bytes = CHUNK_PAGES * mmap.PAGESIZE
+    # Linux places other mappings next to this library, and so far from half of its address.
+    views.start = <size_t>&views // 2 // views.chunk_bytes * views.chunk_bytes
+    for kind in kinds:
+        if kind.__basicsize__ != views.view_bytes:
+            raise SystemError(f"a {kind.__name__} must have the size of other views")
+        dsm_set_allocator(kind, <void *>allocate_view, <void *>free_view)
+    return 0
+
+
+prevent_reuse((FrozenDict, FrozenList, FrozenSet))

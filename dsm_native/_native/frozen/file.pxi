@@ -27,7 +27,7 @@ cdef object read_verified(Image image, uint64_t word):
     cdef StoredObject stored
     open_object(image, word, &stored, True)
     if stored.codec == CODEC_PICKLE_BUFFERS:
-        open_buffers(image, &stored, True)
+        open_buffers(image, &stored, True, False)
     return read_object(image, word, False)
 
 

@@ -16,6 +16,7 @@ frozen_names: set[str]
 class Image:
     definitions: object
     reference: Any
+    script_names: list[str] | None
     shared_copy: Image | None
     shared_parts: dict[tuple[int, ...], Image] | None
     @property

@@ -13,7 +13,7 @@
 #   writer.pxi   objects to words
 #   view.pxi     what the public types have in common
 #   dict.pxi, list.pxi, set.pxi   the public types
-#   addresses.pxi    the delayed reuse of their addresses
+#   addresses.pxi    their addresses, which are not reused
 #   attributes.pxi   the containers of an object that is frozen with its attributes
 #   file.pxi     the images of frozen files
 #   globals.pxi  the classes and functions that their pickles name
@@ -38,6 +38,7 @@ from cpython.ref cimport Py_INCREF, PyObject
 from cpython.sequence cimport PySequence_Fast_GET_SIZE, PySequence_Fast_ITEMS
 from cpython.slice cimport PySlice_GetIndicesEx
 from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
+from cpython.weakref cimport PyWeakref_NewRef
 from dsm_native._native.core cimport (
     DSM_KEY_OTHER, dsm_key, int64_t, uint8_t, uint32_t, uint64_t,
 )
@@ -49,9 +50,13 @@ from dsm_native._native.values.codec cimport (
 from dsm_native._native.values.pickles cimport pickled_parts, unpickled
 from dsm_native._native.values.record_codec cimport NESTING_MAX, decode_record, is_record
 from libc.errno cimport errno
+from libc.stdint cimport uint16_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset
-from posix.mman cimport MADV_WILLNEED, madvise
+from posix.mman cimport (
+    MADV_DONTNEED, MADV_WILLNEED, MAP_ANONYMOUS, MAP_FAILED, MAP_PRIVATE, PROT_READ, PROT_WRITE,
+    madvise, munmap,
+)
 
 import copyreg
 import mmap
@@ -68,7 +73,7 @@ from types import GenericAlias, MappingProxyType, MethodType
 
 from dsm_native._native.arrays.files import read_available_bytes
 from dsm_native._native.hooks import resolve
-from dsm_native._native.values.pickles import has_any, is_copying
+from dsm_native._native.values.pickles import Writable, has_any, is_copying
 from dsm_native._native.values.record_codec import load_with_buffers
 from dsm_native._native.values.script_names import frozen_names
 from dsm_native._native.values.view import PinnedBuffer

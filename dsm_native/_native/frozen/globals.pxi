@@ -69,7 +69,7 @@ cdef class GlobalScanner:
             return 0
         self.scan_pickle(image.base + stored.start, stored.length)
         if stored.codec == CODEC_PICKLE_BUFFERS:
-            for view in open_buffers(image, &stored, False):
+            for view in open_buffers(image, &stored, False, False):
                 inner = (get_address(view) - image.base) << TAG_BITS | BYTES
                 if self.is_image(get_address(view), len(view)) and inner not in seen:
                     self.scan_image(view)

@@ -22,6 +22,7 @@ cdef enum:
     VERIFIED_OBJECT_BYTES = 1 << 16
     REPEATED = 8  # in the first byte of a row to which several words refer
     PLAIN = 1  # in the flags: only the restricted reader may load the image's pickles
+    MARKS_MERGED = 2  # in the flags: the entry of each merged buffer says so (objects.pxi)
 
 cdef struct Header:
     char magic[8]
@@ -75,10 +76,12 @@ cdef class Image:
     cdef public object shared_parts  # the copies of its large parts until then (images.py)
     cdef public object definitions  # on a node, keeps the classes of its items alive
     cdef public object reference  # pickles as this image, given `by_path` (path_references.py)
+    cdef public object script_names  # those in its pickles, once they are known (images.py)
     cdef set fetched  # the offsets of requested arrays, or None with readahead (fetching.pxi)
     cdef ShapeCache shapes
     cdef object private_memory  # to which `base` points instead of `memory` (private.pxi)
     cdef bint is_changed  # whether a check has found a private write
+    cdef object __weakref__
 
     def __cinit__(self):
         self.shapes = ShapeCache.__new__(ShapeCache)
@@ -256,8 +259,9 @@ cdef int open_object(Image image, uint64_t word, StoredObject *stored, bint is_c
     return 0
 
 
-cdef list open_buffers(Image image, const StoredObject *stored, bint is_copied):
-    # Returns read-only views of the buffers of a pickle.
+cdef list open_buffers(Image image, const StoredObject *stored, bint is_copied,
+                       bint separates=True):
+    # Returns read-only views of the buffers of a pickle. Without `separates`, all are in the image.
     cdef uint64_t offset = stored.start + stored.length, start, length
     cdef list buffers = []
     memory = memoryview(image)
@@ -270,7 +274,9 @@ cdef list open_buffers(Image image, const StoredObject *stored, bint is_copied):
             span(image, start, length)
         else:
             fetch_elements(image, start, length)
-        buffers.append(memory[start:start + length])
-    if separates_equal_arrays:
+        view = memory[start:start + length]
+        is_merged = length and image.base[offset - 1] == 0
+        buffers.append(separate_buffer(image, view) if separates and is_merged else view)
+    if separates and not image.flags & MARKS_MERGED:
         separate_repeats(image, stored, buffers)
     return buffers

@@ -1,11 +1,12 @@
 # Part of frozen.pyx: writes to the arrays of an image.
 #
 # PyTorch and `np.add.at` write to read-only arrays. Every image is mapped copy-on-write, so such a
-# write is no corruption. In a loader's worker, it does not reach an equal array either.
+# write is no corruption. It does not reach an equal array either, because each read of a merged
+# buffer (objects.pxi) gets private memory with the original bytes.
 
 
 def separate_equal_arrays():
-    """Have all later reads in this process return arrays whose writes reach no other array."""
+    """Give each later view of a stored container in this process its own arrays."""
     global separates_equal_arrays
     separates_equal_arrays = True
 
@@ -40,22 +41,28 @@ cdef class RepeatBuffer:
         return self.memory[get_address(view) - get_address(self.memory):][:len(view)]
 
 
+cdef object separate_buffer(Image image, object view):
+    return memoryview(RepeatBuffer(resolve("frozen_images").open_repeat(image, view)))
+
+
 cdef int separate_repeats(Image image, const StoredObject *stored, list buffers) except -1:
-    # The buffers that were written for an object directly precede its node. Any other one belongs
-    # to an earlier object. So does that of a large array, which otherwise is no pickle.
+    # Before 0.10, all equal buffers were merged, without a mark. Those that were written for an
+    # object directly precede its node. Any other one belongs to an earlier object. So does that of
+    # a large array, which otherwise is no pickle.
     cdef const char *stream = <const char *>image.base + stored.start
     cdef bint is_array = stored.length > 18 and memcmp(stream + 13, b"numpy", 5) == 0
     cdef uint64_t end = stored.node, start, length, following = 0
     cdef bint is_last = True
     for index in reversed(range(len(buffers))):
         view = buffers[index]
+        if type(view.obj) is RepeatBuffer:  # a new part of an old image
+            continue
         start, length = get_address(view) - image.base, len(view)
         if (end == (start + length if is_last else align_elements(start + length, following))
                 and not (is_array and length >= SHARED_ARRAY_BYTES_MIN)):
             end, following, is_last = start, length, False
         elif length >= SHARED_BUFFER_BYTES_MIN:
-            own = resolve("frozen_images").open_repeat(image, view)
-            buffers[index] = memoryview(RepeatBuffer(own))
+            buffers[index] = separate_buffer(image, view)
     return 0
 
 

@@ -133,6 +133,10 @@ cdef class WordMap:
         pair[0] = key
         return pair + 1
 
+    cdef inline uint64_t get(self, uint64_t key) noexcept:
+        # Returns the value, or 0.
+        return self.probe(key)[1] if self.count else 0
+
     cdef int grow(self) except -1:
         cdef Scratch previous = self.entries, larger = Scratch.__new__(Scratch)
         cdef uint64_t old_capacity = self.capacity, index

@@ -148,6 +148,7 @@ cdef class Writer:
         memcpy(header.magic, <char *>MAGIC, 8)
         header.version, header.body_bytes, header.seed = self.version, self.out.used, self.seed
         header.root = root
+        header.flags = MARKS_MERGED if self.base is None else self.base.flags & MARKS_MERGED
         header.checksum = dsm_hash64(&header, HEADER_BYTES - 8, 0)
         self.out.set_bits(0, &header, HEADER_BYTES)
         if window is not None:

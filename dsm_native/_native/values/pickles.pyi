@@ -2,12 +2,20 @@ from collections.abc import Callable
 from pickle import PickleBuffer, Pickler
 from typing import Any, ParamSpec, TypeVar
 
+from typing_extensions import disjoint_base
+
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 class OverridablePickler(Pickler):
     __slots__ = ("reducer_override",)
     reducer_override: Any
+
+@disjoint_base
+class Writable:
+    @property
+    def raw(self) -> memoryview: ...
+    def __buffer__(self, flags: int, /) -> memoryview: ...
 
 def is_read_only(buffer: PickleBuffer) -> bool: ...
 def reduce_array(array: Any) -> tuple[Any, ...]: ...

@@ -91,11 +91,10 @@ cpdef bint is_read_only(object buffer) except -1:
         <object>view.obj, getattr(sys.modules.get("numpy"), "ndarray", ()))
 
 
-@cython.internal
 cdef class Writable:
     """Presents read-only bytes as writable to a pickler, which only reads them."""
 
-    cdef object raw
+    cdef readonly object raw
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
         cdef const Py_buffer *view = PyMemoryView_GET_BUFFER(self.raw)

@@ -315,12 +315,6 @@ def test_view_of_a_few_long_items_is_abbreviated(wrap):
     assert "..." not in repr(table[0])
 
 
-def test_dropped_views_of_a_page_have_distinct_ids():
-    table = dsm.freeze([{"id": 1}, [2], {3}] * 1300)
-    for _ in range(3):
-        assert len({id(record) for record in table}) == len(table)
-
-
 def test_dataclass_with_a_frozen_record_is_converted():
     box = Box(dsm.freeze({"price": 3}))
     assert dataclasses.asdict(box) == {"content": {"price": 3}}

@@ -107,7 +107,7 @@ def test_key_that_is_an_instance_needs_pickle(path):
 
 
 def test_repeated_arrays_open_with_the_module_names_of_numpy_1(path, monkeypatch):
-    equal = [np.zeros(10_000), np.zeros(10_000)]
+    equal = [(array := np.zeros(10_000)), array[:]]
     dsm.save_frozen(path, [*equal, Fraction(1)])
     module = equal[0].__reduce_ex__(5)[0].__module__
     monkeypatch.setitem(sys.modules, "numpy.core.numeric", sys.modules[module])

@@ -77,7 +77,7 @@ def test_large_nested_containers_find_every_key(path):
 
 def test_parts_that_recur_after_they_are_on_the_disk_are_stored_once(path):
     rows, array = [[n, f"row {n}"] for n in range(30_000)], np.arange(200_000)
-    table = dsm.thaw(save(path, [rows, array, rows[::-1], array.copy()]))
+    table = dsm.thaw(save(path, [rows, array, rows[::-1], array[:]]))
     assert table[0] == rows
     assert all(a is b for a, b in zip(table[0], reversed(table[2]), strict=True))
     assert np.array_equal(table[3], array)
