@@ -13,6 +13,7 @@ import contextlib
 import os
 import sys
 import weakref
+from functools import partial
 from typing import Any
 
 from dsm_native._base.descriptors import reopen_descriptor
@@ -92,13 +93,7 @@ def _open_file(path: str, length: int, pid: int, source: int | bytes) -> MemoryF
     file: MemoryFile | None = get_live(files, path)
     if file is not None and file.descriptor.is_open():
         return file
-    is_on_disk = path.startswith(DISK_PREFIX)
-
-    def is_expected(link: str) -> bool:
-        if is_on_disk:
-            return path.startswith(identify_disk_file(link))
-        return os.readlink(link) == path
-
+    is_on_disk, is_expected = path.startswith(DISK_PREFIX), partial(_is_link_to, path)
     if isinstance(source, bytes):
         from dsm_native._values.arrays.file_server import request_file
 
@@ -111,6 +106,12 @@ def _open_file(path: str, length: int, pid: int, source: int | bytes) -> MemoryF
             raise FileNotFoundError(path)
         descriptor = OwnedDescriptor(number)
     return DiskFile(descriptor, length, path) if is_on_disk else MemoryFile(descriptor, length)
+
+
+def _is_link_to(path: str, link: str) -> bool:
+    if path.startswith(DISK_PREFIX):
+        return path.startswith(identify_disk_file(link))
+    return os.readlink(link) == path
 
 
 def _retain_mapping(key: tuple[str, int], extent: Extent) -> None:
@@ -145,31 +146,49 @@ class Inheritance:
     """The descriptors for one starting process, whose parent may drop its arrays or exit at once.
 
     A packed file gets a new description, which pins the extents until the child has mapped them.
+    The child inherits one descriptor for each file, even if several nested pickles refer to it.
     """
 
-    def __init__(self, popen: Any) -> None:
-        self._popen = popen
-        self._sources: dict[MemoryFile, OwnedDescriptor] = {}
+    def __init__(self) -> None:
+        self._sources: dict[str, OwnedDescriptor] = {}  # by path
+        self._duplicates: dict[str, Any] = {}
+
+    @classmethod
+    def find(cls, popen: Any) -> Inheritance:
+        """Return the instance for the `Popen` of a starting process."""
+        return _inheritances.setdefault(popen, cls())
 
     def describe_extent(self, extent: Extent) -> tuple[MemoryFile, int]:
         """Return the arguments of `inherit_extent`."""
         if (file := extent.file).is_packed:
-            if file not in self._sources:
-                self._sources[file] = file.reopen()
-                weakref.finalize(self._popen, [self._sources[file]].clear)
-            pin(self._sources[file], extent.index)
+            if file.path not in self._sources:
+                self._sources[file.path] = file.reopen()
+            pin(self._sources[file.path], extent.index)
         return file, extent.index
 
     def reduce_file(self, file: MemoryFile) -> tuple[Any, ...]:
         """Reduce a file that `describe_extent` has returned."""
         from multiprocessing.reduction import DupFd
 
-        source = self._sources.get(file, file.descriptor)
-        return _inherit_file, (DupFd(source.number), file.extent_bytes, file.path)
+        if (path := file.path) not in self._duplicates:
+            self._duplicates[path] = DupFd(self._sources.get(path, file.descriptor).number)
+        return _inherit_file, (self._duplicates[path], file.extent_bytes, path)
+
+
+_inheritances: weakref.WeakKeyDictionary[Any, Inheritance] = weakref.WeakKeyDictionary()
 
 
 def _inherit_file(duplicate: Any, extent_bytes: int, path: str) -> MemoryFile:
-    descriptor = OwnedDescriptor(duplicate.detach())
+    file: MemoryFile | None = get_live(files, path)
+    if file is not None:
+        return file
+    number = duplicate.detach()
+    if not os.path.exists(link := f"/proc/self/fd/{number}") or not _is_link_to(path, link):
+        raise UsageError(
+            "cannot open a shared array: its pickle was for the start of a process, which has "
+            "dropped the array since; unpickle the arguments of a process once, and retain them"
+        )
+    descriptor = OwnedDescriptor(number)
     os.set_inheritable(descriptor.number, False)
     if path.startswith(DISK_PREFIX):
         return DiskFile(descriptor, extent_bytes, path)
@@ -178,7 +197,7 @@ def _inherit_file(duplicate: Any, extent_bytes: int, path: str) -> MemoryFile:
 
 def inherit_extent(file: MemoryFile, index: int) -> Extent:
     """Map an extent in a starting process."""
-    extent = file.map_extent(index)
+    extent: Extent = get_live(mapped, (file.path, index)) or file.map_extent(index)
     if type(file) is not DiskFile:  # whose description is that of the parent
         file.descriptor.unpin(index)
     return extent

@@ -2,8 +2,8 @@
 
 A view is recognized by its address. An encoder asks `are_present` first, so a program without such
 arrays pays nothing. An object that can be neither passed by reference nor made read-only is
-refused, because its writes would be lost. All other picklers copy (sent_copies.py). Any thread may
-call these functions.
+refused, because its writes would be lost. other_picklers.py extends this to loky and cloudpickle,
+and all other picklers copy (sent_copies.py). Any thread may call these functions.
 """
 
 from __future__ import annotations
@@ -26,6 +26,13 @@ from dsm_native._values.arrays.memory_files import (
     find_extent,
     reducers,
 )
+from dsm_native._values.arrays.other_picklers import Reducer as Reducer
+from dsm_native._values.arrays.other_picklers import (
+    Wrappers,
+    expect_wrapper,
+    select_loky_pickler,
+    watch_for_loky,
+)
 from dsm_native._values.arrays.references import (
     Inheritance,
     describe_extent,
@@ -46,9 +53,6 @@ from dsm_native._values.arrays.subclasses import (
     set_attributes as set_attributes,  # stored pickles name it
 )
 from dsm_native.exceptions import UsageError
-
-# A `reducer_override`, which returns NotImplemented for the objects that it leaves alone.
-Reducer = Callable[[Any], Any]
 
 _STORAGES = {"TypedStorage", "UntypedStorage"}
 
@@ -292,6 +296,7 @@ def _copy_if_named(value: Any, address: int) -> Any:
 def prepare_sending(*, is_frozen: bool) -> None:
     """Prepare `multiprocessing` for the arrays or tensors of an extent."""
     extend_process_start()
+    select_loky_pickler()  # the program may have restored the default
     if not is_frozen or "torch" in sys.modules:
         register_reducers(has_writable_arrays=not is_frozen)
 
@@ -300,23 +305,35 @@ def prepare_sending(*, is_frozen: bool) -> None:
 def extend_process_start() -> None:
     """Let spawned processes inherit the views among their arguments, as forked ones do."""
     upstream.wrap_process_pickling(_dump_process)
+    watch_for_loky()
 
 
 def _dump_process(dump: Any, value: Any, file: Any, protocol: int | None = None) -> None:
-    if (pickler := create_process_pickler(file, protocol)) is None:
+    if (reduce := _find_child_reducer()) is None:
         dump(value, file, protocol)
     else:
-        pickler.dump(value)
+        with Wrappers(reduce).watching():
+            create_process_pickler(file, protocol).dump(value)
 
 
 def create_process_pickler(file: Any, protocol: int | None = None) -> Any:
     """Return the pickler for a process that is starting, or None if the standard one suffices."""
+    if (reduce := _find_child_reducer()) is None:
+        return None
+
+    def reduce_part(part: Any) -> Any:
+        expect_wrapper(part)
+        return reduce(part)
+
+    return upstream.create_forking_pickler(file, protocol, reduce_part, check_buffer)
+
+
+def _find_child_reducer() -> Reducer | None:
     from multiprocessing import context
 
     if not are_present() or (popen := context.get_spawning_popen()) is None:
         return None
-    reduce = partial(reduce_for_child, Inheritance(popen))
-    return upstream.create_forking_pickler(file, protocol, reduce, check_buffer)
+    return partial(reduce_for_child, Inheritance.find(popen))
 
 
 def reduce_for_child(inheritance: Inheritance, part: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import sys
 import weakref
+from collections.abc import Iterable
 from typing import Any
 
 from dsm_native._native.values.script_names import frozen_names
@@ -37,14 +38,19 @@ _holders: weakref.WeakValueDictionary[str, _Holder] = weakref.WeakValueDictionar
 
 def find_definitions(data: memoryview) -> dict[str, Any]:
     """Return the definitions of `__main__` that the pickles in an image name."""
-    definitions = {}
-    for name in sorted(frozen_names):
-        literal = re.escape(name.encode())
-        if re.search(_GLOBAL % (literal, literal), data):
-            definition = getattr(sys.modules["__main__"], name, None)
-            if getattr(definition, "__qualname__", None) == name:
-                definitions[name] = definition
-    return definitions
+    return collect_definitions(list_script_names(data))
+
+
+def list_script_names(data: memoryview) -> list[str]:
+    """Return the names of `__main__` in the pickles of an image."""
+    literals = {name: re.escape(name.encode()) for name in sorted(frozen_names)}
+    return [name for name, text in literals.items() if re.search(_GLOBAL % (text, text), data)]
+
+
+def collect_definitions(names: Iterable[str]) -> dict[str, Any]:
+    """Return the classes and functions that `__main__` now has under these names."""
+    found = {name: getattr(sys.modules["__main__"], name, None) for name in sorted(names)}
+    return {name: it for name, it in found.items() if getattr(it, "__qualname__", None) == name}
 
 
 def bind_definitions(definitions: dict[str, Any]) -> object:

@@ -31,6 +31,7 @@ from dsm_native._values.arrays.memory_files import (
 )
 from dsm_native._values.arrays.references import Inheritance
 from dsm_native._values.frozen.definitions import bind_definitions as bind_definitions
+from dsm_native._values.frozen.definitions import collect_definitions, list_script_names
 from dsm_native._values.frozen.definitions import find_definitions as find_definitions
 from dsm_native._values.frozen.objects import copy_object
 from dsm_native._values.frozen.objects import (
@@ -212,6 +213,22 @@ def _refer_to_image(image: Image) -> Any:
     return _open_in_file, (*place, image.reference.fields) if image.reference else place
 
 
+def refer_with_definitions(value: View | Image) -> Any:
+    """Reduce a view or an image as for a call, and add the script's definitions that it names."""
+    if type(value) is not Image:
+        is_by_path = locate_view(value)[0][0].reference is not None
+        return NotImplemented if is_by_path else _refer_to_view(value)
+    if frozen_names and value.script_names is None and value.path is None:
+        value.script_names = list_script_names(value.memory)
+    # A file is not searched, because it may exceed the memory.
+    names = () if value.is_plain else frozen_names if value.path else value.script_names or ()
+    return *_refer_to_image(value), collect_definitions(names) or None, None, None, _bind
+
+
+def _bind(image: Image, definitions: dict[str, Any]) -> None:
+    image.definitions = bind_definitions(definitions)
+
+
 def _open_in_file(
     extent: Extent, offset: int, size: int, path: str | None = None, reference: Any = None
 ) -> Image:
@@ -250,7 +267,7 @@ class _Inherited:
         if type(part) not in (Image, Extent, DiskFile):
             return part
         if part not in known:
-            function, arguments = shared_views.reduce_for_child(Inheritance(popen), part)
+            function, arguments = shared_views.reduce_for_child(Inheritance.find(popen), part)
             known[part] = cls(function, tuple(cls.wrap(it, known, popen) for it in arguments))
         return known[part]
 

@@ -1,0 +1,57 @@
+"""The pickler that other_picklers.py selects for loky. loky's workers import it by this name.
+
+Calls and starting workers get shared and frozen values by reference. Everything else, such as a
+result, is pickled as cloudpickle does it.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from functools import partial
+from multiprocessing.context import get_spawning_popen
+from typing import Any
+
+import cloudpickle  # type: ignore[import-untyped]
+
+from dsm_native._values.arrays import shared_views
+from dsm_native._values.arrays.other_picklers import (
+    OLD_CLOUDPICKLE,
+    Reducer,
+    Wrappers,
+    expect_wrapper,
+    reduce_with_definitions,
+)
+from dsm_native._values.arrays.references import Inheritance
+
+_Base: Any = sys.modules.get(OLD_CLOUDPICKLE, cloudpickle).Pickler
+
+
+def _is_call(value: Any) -> bool:
+    return str(type(value).__module__).endswith("loky.process_executor") and hasattr(value, "fn")
+
+
+class Pickler(_Base):  # type: ignore[misc]
+    _reduce: Reducer | None = None
+
+    def dump(self, value: Any) -> None:
+        held: list[Any] = []
+        if (popen := get_spawning_popen()) is not None:
+            self._reduce = partial(shared_views.reduce_for_child, Inheritance.find(popen))
+        elif _is_call(value) and shared_views.are_present():
+            self._reduce = partial(shared_views.refer, held)
+        else:
+            super().dump(value)
+            return
+        with Wrappers(self._reduce).watching():
+            super().dump(value)
+        # loky retains a call's arguments until it ends, but the function's globals may be rebound.
+        if held and str(type(value.fn).__module__).startswith("joblib."):  # one object per batch
+            weakref.finalize(value.fn, held.clear)
+
+    def reducer_override(self, value: Any) -> Any:
+        if self._reduce is not None:
+            if (reduction := reduce_with_definitions(self._reduce, value)) is not NotImplemented:
+                return reduction
+            expect_wrapper(value)
+        return super().reducer_override(value)

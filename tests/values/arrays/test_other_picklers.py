@@ -1,0 +1,130 @@
+"""Shared and frozen values go by reference through loky and cloudpickle, but not into files."""
+
+from __future__ import annotations
+
+import pytest
+from processes import run
+
+PRELUDE = """
+import multiprocessing, pickle, sys, threading, numpy as np, dsm_native as dsm
+from values.frozen.frozen_calls import identify, identify_array
+
+class Wrapper:
+    '''Is pickled as the factories of vector environments are.'''
+    def __init__(self, function):
+        self.function = function
+    def __call__(self):
+        return self.function()
+    def __reduce__(self):
+        import cloudpickle
+        return pickle.loads, (cloudpickle.dumps(self.function),)
+"""
+
+
+def check(source, *arguments):
+    ended = run(PRELUDE + source, *arguments)
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+JOBLIB = """
+if sys.argv[1] == "running":
+    import joblib
+    joblib.Parallel(2)([joblib.delayed(abs)(1)])
+out = dsm.zeros((400, 400))
+import joblib
+
+def call(function, *arguments):
+    return joblib.Parallel(2)([joblib.delayed(function)(*arguments)])[0]
+
+def number(view):
+    view[...] = np.arange(view.size).reshape(view.shape)
+
+expected = out.copy()
+for cut in (lambda it: it[3], lambda it: it, lambda it: it[:9].T, lambda it: it[::-7, 5::3]):
+    call(number, cut(out)), number(cut(expected))
+    assert np.array_equal(out, expected)
+call(lambda: out[0].fill(1))
+call(lambda masked: masked.fill(2), np.ma.masked_array(out[1]))
+call(Wrapper(lambda: out[2].fill(3)))
+assert out[:3, 0].tolist() == [1, 2, 3]
+
+call(lambda view: view[0], out).fill(9)  # a result is a copy
+private = np.zeros(3)
+call(number, private)
+assert (out[0, 0], private.max()) == (1, 0)
+out.flags.writeable = False
+assert call(lambda view: view.flags.writeable, out[0]) is False
+
+class Row:
+    price = 7
+rows, array = dsm.freeze([Row(), *range(9999)]), dsm.freeze(np.ones(9))
+dsm.save_frozen(path := sys.argv[2] + "/rows", [Row(), *range(9999)])
+for view in rows, dsm.open_frozen(path, allow_pickle=True):
+    assert call(lambda it: (identify(it), it[0].price), view) == (identify(view), 7)
+assert call(identify_array, array) == identify_array(array)
+"""
+
+
+@pytest.mark.parametrize("workers", ["running", "imported later"])
+def test_calls_of_joblibs_default_backend_get_references(workers, tmp_path):
+    pytest.importorskip("joblib")
+    check(JOBLIB, workers, str(tmp_path))
+
+
+def test_initializer_of_loky_gets_a_reference_and_a_chosen_pickler_stays():
+    pytest.importorskip("joblib")
+    check("""
+from joblib.externals import loky
+out = dsm.zeros(2)
+with loky.ProcessPoolExecutor(1, initializer=np.copyto, initargs=(out, 5)) as executor:
+    executor.submit(int).result()
+assert out.tolist() == [5, 5]
+loky.set_loky_pickler("pickle")
+dsm.zeros(1)
+assert loky.backend.reduction.get_loky_pickler_name() == "pickle"
+""")
+
+
+PROCESSES = """
+context = multiprocessing.get_context(sys.argv[1])
+def run_process(function, *arguments):
+    (process := context.Process(target=function, args=arguments)).start()
+    process.join()
+    assert process.exitcode == 0
+
+arrays = [dsm.zeros(10_000) for _ in range(20)]  # the later ones are in a packed file
+first, last = arrays[0], arrays[-1]
+run_process(np.copyto, first, 1)
+assert "cloudpickle" not in sys.modules
+
+class Row:
+    price = 7
+dsm.save_frozen(path := sys.argv[2] + "/rows", [*range(9999)])
+views = dsm.freeze([Row(), *range(9999)]), dsm.open_frozen(path)
+places = [*map(identify, views)]
+
+def use(*outer):
+    assert [*map(identify, views)] == places and views[0][0].price == 7
+    for array in first, last, *outer[0](), *outer[1:3]:
+        array[::-1][:1] += 1
+
+run_process(Wrapper(use), Wrapper(lambda: (first, last)), first, last, views)
+assert (first[-1], last[-1]) == (4, 3)
+
+# Another thread, and any later call, gets an ordinary copy.
+import cloudpickle
+pickles = []
+class Saving:
+    def __reduce__(self):
+        saver = threading.Thread(target=lambda: pickles.append(cloudpickle.dumps(first)))
+        saver.start(), saver.join()
+        return int, ()
+run_process(abs, Saving())
+assert [*pickles, cloudpickle.dumps(first)] == [cloudpickle.dumps(first.copy())] * 2
+assert len(cloudpickle.Pickler.dispatch_table.maps) == 2
+"""
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_wrapped_arguments_of_a_process_are_references(method, tmp_path):
+    check(PROCESSES, method, str(tmp_path))
