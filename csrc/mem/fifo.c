@@ -183,7 +183,7 @@ static uint32_t find_slot(const dsm_fifo_shm *shared, uint64_t chunk, uint32_t h
 static uint32_t assign_slot(const dsm_fifo *fifo, uint64_t chunk) {
   dsm_fifo_shm *shared = fifo->shared;
   uint64_t read_chunks = dsm_load_acquire_u64(&shared->read_chunks);
-  /* A kernel that cannot punch holes has retained the chunks behind the slots, and has no blocks. */
+  /* A kernel that cannot punch holes has no blocks, and has retained the overflow. */
   if (shared->overflow_end && shared->overflow_end <= read_chunks) {
     uint64_t start = slot_offset(DSM_FIFO_SLOTS);
     if (!dsm_os_memory_file_discard(fifo->file, start, shared->overflow_end * CHUNK_BYTES) &&

@@ -5,9 +5,9 @@
  * at its position in the stream, and its pages are freed once it has been read. Only the header and
  * the first slots are mapped, and fewer of those in a process whose address space is limited.
  *
- * Each end has a robust mutex, so one producer and one consumer copy at the same time. Large buffers
- * are in blocks (blocks.h), which are filled and read without a mutex. Their ticket is the number
- * of their message, counted from 1. A put sends them before its commit, and a get claims them after.
+ * Each end has a robust mutex, so one producer and one consumer copy at the same time. Large
+ * buffers are in blocks (blocks.h), which are filled and read without a mutex. Their ticket is the
+ * number of their message, from 1. A put sends them before its commit, and a get claims them after.
  *
  *   I  one store to `count` commits a put or a get. After a kill, the next holder of the mutex only
  *      drops the ticket of the uncommitted put, or of the last get
@@ -87,7 +87,8 @@ void dsm_fifo_wait(dsm_fifo *fifo, dsm_fifo_role role, uint32_t wait_us);
 void dsm_fifo_wake(dsm_fifo *fifo, dsm_fifo_role role);
 
 /* A put or a get is: lock, check readiness, transfer the parts, commit, unlock, wake the other end.
- * Unlocking without a commit abandons it. A failed transfer sets errno. A get may transfer to NULL. */
+ * Unlocking without a commit abandons it. A failed transfer sets errno. A get skips the bytes that
+ * it transfers to NULL. */
 bool dsm_fifo_lock(dsm_fifo *fifo, dsm_fifo_role end, uint32_t wait_ms);
 bool dsm_fifo_transfer(dsm_fifo *fifo, dsm_fifo_role end, void *data, uint64_t bytes);
 void dsm_fifo_commit(dsm_fifo *fifo, dsm_fifo_role end);
@@ -97,10 +98,9 @@ uint64_t dsm_fifo_ticket(const dsm_fifo *fifo, dsm_fifo_role end);
 /* Whether a stopped process holds the end. */
 bool dsm_fifo_stalled(const dsm_fifo *fifo, dsm_fifo_role end);
 
-/* A producer reserves space before it prepares a costly message. That needs the mutex and readiness,
- * and returns DSM_FIFO_RESERVATIONS if all are in use. Under the mutex, a put can follow the end of
- * a reservation. The last function ends those of dead processes, and returns whether it found any.
- */
+/* A producer reserves space before it prepares a costly message. That needs the mutex and
+ * readiness, and returns DSM_FIFO_RESERVATIONS if all are in use. Under the mutex, a put can follow
+ * the end of a reservation. The last function ends those of dead processes, if it finds any. */
 uint32_t dsm_fifo_reserve(dsm_fifo *fifo);
 void dsm_fifo_end_reservation(dsm_fifo *fifo, uint32_t reservation);
 bool dsm_fifo_end_dead_reservations(dsm_fifo *fifo);
