@@ -6,11 +6,12 @@ import io
 import multiprocessing
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
-from dsm_native._base.worker_defaults import NO_DEFAULTS, Defaults, WorkerState
+from dsm_native._base.worker_defaults import NO_DEFAULTS, Defaults, WorkerState, pausing_handlers
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import WorkerEnd
 from dsm_native._native.tasks.spool import Spool
@@ -48,9 +49,10 @@ class Program:
     def start_worker(self, process: Any, workers: int) -> None:
         """Start one of that many processes, whose target is `run`. Starts must not overlap."""
         method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
-        self._description = self._defaults.describe(for_forks=method == "fork")
+        self._description = self._defaults.describe(method == "fork", self._starts >= workers)
         self._starts += 1
-        self.threads.start_worker(process, method, workers)
+        with pausing_handlers() if method == "fork" else nullcontext():
+            self.threads.start_worker(process, method, workers)
         if method != "fork" or self._starts >= workers:  # the first forks copy no thread
             self._defaults.serve()
 

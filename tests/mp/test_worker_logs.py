@@ -230,9 +230,11 @@ def test_blocked_handler_delays_no_worker_and_loses_no_record(run_script, kind):
 
 
 class SlowHandler(logging.Handler):
+    running = threading.Lock()
+
     def __init__(self):
         super().__init__()
-        self.records, self.running = [], threading.Lock()
+        self.records = []
 
     def emit(self, record):
         with self.running:
@@ -278,6 +280,15 @@ def test_result_arrives_although_a_handler_waits_for_its_reader(handler, monkeyp
     with mp.get_context("fork").Pool(1) as pool, handler.running:
         assert pool.apply(log_slowly, [7]) == 7
     eventually(lambda: handler.records, "the record is handled")
+
+
+def log_and_check_lock(number):
+    return log_slowly(number), SlowHandler.running.locked()
+
+
+def test_replacement_inherits_no_lock_of_a_running_handler(handler):
+    with mp.get_context("fork").Pool(2, maxtasksperchild=1) as pool:
+        assert pool.map(log_and_check_lock, range(12), 1) == [(one, False) for one in range(12)]
 
 
 def test_full_backlog_loses_no_record_and_retains_their_order(caplog, monkeypatch):
