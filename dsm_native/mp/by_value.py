@@ -1,35 +1,41 @@
-"""Pickles the functions and classes that a pool's workers cannot find by name.
+"""Adapts the nodes' pickler to the workers of a pool. It is imported only when it is needed.
 
-A function carries the globals that it uses, and each copy has its own. Globals that the initializer
-has set stay the worker's. Classes go through cloudpickle, which is too slow to import for a lambda.
+Only the definitions that the workers lack go by value. All other objects keep the meaning that
+`multiprocessing` gives them, so this pickler writes nothing itself, and only provides reductions.
+`scopes.py` has the worker's side.
 """
 
 from __future__ import annotations
 
-import builtins
 import copyreg
 import importlib
 import io
 import linecache
-import marshal
 import os
 import sys
-import weakref
-from collections.abc import Callable
-from functools import lru_cache
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
-from typing import Any
+from collections.abc import Callable, Iterator
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.notes import add_note
-from dsm_native.mp.initializers import initialized, list_reached, name_module
-from dsm_native.mp.script import MAIN, CachedFunction, WorkerScript, list_names
+from dsm_native._native.tasks.call_queue import is_definition
+from dsm_native._tasks.shipping import mapped, pickling
+from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
+from dsm_native._tasks.shipping.namespaces import globals_assigned_by, globals_of
+from dsm_native._tasks.shipping.sharing import has_identity, is_mutable, list_captured
+from dsm_native.exceptions import UsageError
+from dsm_native.mp import scopes
+from dsm_native.mp.initializers import list_reached, name_module
+from dsm_native.mp.script import CachedFunction, WorkerScript
 
-_ATTRIBUTES = "__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__"
-_Key = tuple[str, str]  # a module and one of its globals
+if TYPE_CHECKING:
+    Key = tuple[str, str]  # a module and one of its globals
 
-_sent_classes: weakref.WeakValueDictionary[int, type] = weakref.WeakValueDictionary()
-_received_classes: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
-_receipts: list[Receipt] = []  # of the call that this worker loads or runs
+_REDUCERS = {
+    kind: reduce
+    for kind, reduce in pickling.Pickler.dispatch_table.items()
+    if reduce is not copyreg.dispatch_table.get(kind)
+}
 
 
 class _Call:
@@ -42,244 +48,194 @@ class _Call:
         return self._reduction
 
 
-class Reducer:
-    """A `reducer_override`. Later pickles get the globals that the first one had.
+class Submission:
+    """The state that all pickles of one callable have in common.
+
+    A later pickle gets the values to which the globals and closures were bound in the first.
 
     Attributes:
-        has_sent: Whether it has reduced any object.
-        carried: The globals of the functions that it has reduced.
-        assigns_globals: Whether any of those functions assigns a global.
+        carried: The globals of the functions that have been reduced.
+        cells: The reduction of each cell of their closures, with the cell, by its address.
+        omitted: The globals that the workers have, and the functions do not carry.
+        assigns_globals: Whether any of those functions assigns another global.
     """
 
-    def __init__(self, script: WorkerScript, initializer: Any, is_initializer: bool = False):
-        self._script, self._initializer, self._is_initializer = script, initializer, is_initializer
-        self.has_sent = self.assigns_globals = False
-        self.carried: dict[_Key, Any] = {}
-        self._omitted: set[_Key] | None = None
-        self._reductions: dict[FunctionType, tuple[Any, ...]] = {}
-        self._stand_ins: dict[int, _Call] = {}  # by the id of a function's globals or cell
-        self._definitions: Any = None  # cloudpickle's pickler, once a class is sent
+    def __init__(self, script: WorkerScript, initializer: Any) -> None:
+        self.script, self._initializer = script, initializer
+        self.carried: dict[Key, Any] = {}
+        self.cells: dict[int, tuple[CellType, Any]] = {}
+        self.omitted = self._list_initializer_globals(globals_assigned_by)
+        self.assigns_globals = False
 
-    def __call__(self, value: Any) -> Any:
-        reduction = self._reduce(value)
-        self.has_sent = self.has_sent or reduction is not NotImplemented
-        return reduction
-
-    def _reduce(self, value: Any) -> Any:
-        kind = type(value)
-        if kind is FunctionType:
-            if not self._script.lacks(value):
-                return NotImplemented
-            if value not in self._reductions:
-                self._reductions[value] = self._reduce_function(value)
-            return self._reductions[value]
-        if issubclass(kind, type):
-            return self._reduce_class(value)
-        if issubclass(kind, ModuleType) and sys.modules.get(name := value.__name__) is value:
-            return importlib.import_module, (name,)
-        if kind is CachedFunction and self._script.lacks(value):
-            return _cache_function, (value.__wrapped__, value.cache_parameters())
-        if self._definitions is None or kind in (MethodType, BuiltinMethodType):
-            return NotImplemented
-        reduce = self._definitions.dispatch_table.get(kind)
-        is_standard = reduce is copyreg.dispatch_table.get(kind)
-        return NotImplemented if is_standard else reduce(value)
-
-    def _reduce_class(self, cls: type) -> Any:
-        if not self._script.lacks(cls):
-            is_unnamed = self._definitions is not None and cls.__module__ == "builtins"
-            return self._definitions.reducer_override(cls) if is_unnamed else NotImplemented
-        from dsm_native._tasks.shipping import pickling
-
-        self._definitions = self._definitions or pickling._DefinitionPickler(io.BytesIO())
-        reduction = self._definitions.reducer_override(cls)
-        if reduction is NotImplemented or len(reduction) < 6:
-            return reduction
-        create, args, *rest = pickling.known_by_name(cls, reduction, None)
-        _sent_classes[id(cls)] = cls
-        return _receive_class, (id(cls), create, args), *rest
-
-    def _reduce_function(self, function: FunctionType) -> tuple[Any, ...]:
-        from dsm_native._tasks.shipping import global_generators, namespaces
-
-        code, namespace = function.__code__, function.__globals__
-        module, used = name_module(namespace), sorted(namespaces.globals_of(code))
-        omitted = self._list_omitted()
-        values = {
-            name: namespace[name]
-            for name in used
-            if name in namespace and (module, name) not in omitted
+    def _list_initializer_globals(self, list_globals: Callable[[Any], Any]) -> set[Key]:
+        functions = [] if self._initializer is None else list_reached(self._initializer, globals_of)
+        return {
+            (name_module(one.__globals__), name)
+            for one in functions
+            for name in list_globals(one.__code__)
         }
-        values = global_generators.replace_generators(function, values)
-        self.carried.update({(module, name): value for name, value in values.items()})
-        assigned = {(module, name) for name in namespaces.globals_assigned_by(code)}
-        self.assigns_globals = self.assigns_globals or not assigned <= omitted
-        cells = function.__closure__ or ()
-        contents = {index: found[0] for index, one in enumerate(cells) if (found := _read(one))}
-        identity = {name: namespace.get(name) for name in ("__name__", "__package__", "__file__")}
-        create = _find_globals if self._is_initializer else _create_globals
-        new_globals = self._stand_ins.setdefault(id(namespace), _Call(create, identity))
-        closure = tuple(self._stand_ins.setdefault(id(one), _Call(_create_cell)) for one in cells)
-        attributes = {name: getattr(function, name) for name in _ATTRIBUTES} | vars(function)
-        submodules = _list_submodules([*values.values(), *contents.values()], list_names(code))
-        state = used, values, contents, attributes, submodules, _find_cell_source(code.co_filename)
-        arguments = marshal.dumps(code), new_globals, closure
-        return _create_function, arguments, state, None, None, _fill
 
-    def _list_omitted(self) -> set[_Key]:
-        """Return the globals that the workers have and the function does not carry."""
-        from dsm_native._tasks.shipping.namespaces import globals_assigned_by
-
-        if self._omitted is None:
-            self._omitted = self._list_initializer_globals(globals_assigned_by)
-        return self._omitted
-
-    def _list_initializer_globals(self, list_globals: Callable[[Any], Any]) -> set[_Key]:
-        from dsm_native._tasks.shipping.namespaces import globals_of
-
-        if self._initializer is None or self._is_initializer:
-            return set()
-        functions = list_reached(self._initializer, globals_of)
-        pairs = (
-            (one.__globals__, name) for one in functions for name in list_globals(one.__code__)
-        )
-        return {(name_module(namespace), name) for namespace, name in pairs}
+    def refuse_generators(self, function: Any, iterables: Any) -> None:
+        """Raise UsageError if a map would repeat the numbers of a generator in a closure."""
+        refuse_bound_generators(function, iterables, lambda one: not self.script.lacks(one))
 
     def omit_unsendable(self, error: Exception, can_pickle: Callable[[Any], bool]) -> bool:
         """Return whether another attempt may succeed, or else name the globals that have failed.
 
         Globals that cannot be pickled stay the worker's if the initializer uses them.
         """
-        from dsm_native._tasks.shipping.namespaces import globals_of
-
-        failed = {key for key, value in self.carried.copy().items() if not can_pickle(value)}
-        own = failed & self._list_initializer_globals(globals_of)
-        if own:
-            self._list_omitted().update(own)
-            self._reductions.clear()
+        failed = {key: one for key, one in self.carried.copy().items() if not can_pickle(one)}
+        data = {key for key, value in failed.items() if not is_definition(value)}
+        candidates = data if isinstance(error, UsageError) else failed.keys()
+        if own := candidates & self._list_initializer_globals(globals_of):
+            self.omitted |= own
             self.carried.clear()
             return True
-        for _, name in sorted(key for key in failed if type(self.carried[key]) is not FunctionType):
+        for _, name in sorted(data):
             add_note(
                 error,
                 f"a function that is sent by value uses the global {name!r}, which cannot be "
-                "pickled; set it in the pool's initializer, or call a named function that uses it",
+                "pickled; create it in the pool's initializer, so that each worker has its own",
             )
         return False
 
-    def copy(self) -> Reducer:
-        """Return a reducer for the same pool that has reduced nothing."""
-        return Reducer(self._script, self._initializer, self._is_initializer)
+
+class PoolPickler(pickling.Pickler):
+    """Reduces the objects of one pickle.
+
+    Args:
+        submission: That of the callable.
+        find_globals: Returns the namespace of a function in the worker.
+        retained: The definitions that are in the retained pickle, or None if there is none.
+        is_apart: Whether to leave all globals to that pickle, and to add to `retained`.
+
+    Attributes:
+        by_value: The functions and classes that it has reduced.
+        held_back: With `is_apart`, each namespace and the globals to store in it, by its address.
+    """
+
+    by_value: list[Any]
+
+    def __init__(
+        self,
+        submission: Submission,
+        find_globals: Callable[..., Any],
+        retained: list[Any] | None = None,
+        is_apart: bool = False,
+    ) -> None:
+        super().__init__(io.BytesIO(), None, [], False)
+        self._mappings = mapped.Mappings(self.shared, refers_to_read_only=True)
+        self._submission, self._find_globals, self._is_apart = submission, find_globals, is_apart
+        self.by_value, self.retained = [], [] if retained is None else retained
+        self._indexes = {id(one): index for index, one in enumerate(self.retained)}
+        self.held_back: dict[int, tuple[_Call, dict[str, Any]]] = {}
+        self._namespaces: dict[int, _Call] = {}
+        self._plain_kinds: set[int] = set()  # the addresses of types that need no reducer
+
+    def reducer_override(self, value: Any) -> Any:
+        """Return a reduction, or NotImplemented for that of `multiprocessing`."""
+        if id(kind := type(value)) in self._plain_kinds:
+            return NotImplemented
+        if is_definition(value):
+            return self._reduce_definition(value)
+        if issubclass(kind, ModuleType) and sys.modules.get(name := value.__name__) is value:
+            return importlib.import_module, (name,)
+        if not self.unfinished:
+            return NotImplemented
+        if kind is CodeType and self._is_apart:  # other code must not share the retained globals
+            return self._refer(value)
+        if kind is CellType:
+            cells = self._submission.cells
+            return cells.setdefault(id(value), (value, super().reducer_override(value)))[1]
+        if kind is io.TextIOWrapper and value is not sys.stdout and value is not sys.stderr:
+            return NotImplemented  # each chunk would read the same lines from its copy
+        if (reduction := super().reducer_override(value)) is not NotImplemented:
+            return reduction
+        if kind is MethodType and not self._is_method_of_unfinished_class(value):
+            return NotImplemented
+        if type(kind).__hash__ is not None and kind in _REDUCERS:
+            return _REDUCERS[kind](value)
+        if _is_plain(kind):
+            self._plain_kinds.add(id(kind))
+        return NotImplemented
+
+    def _reduce_data(self, value: Any) -> Any:
+        return None
+
+    def _reduce_definition(self, value: Any) -> Any:
+        if not self._submission.script.lacks(value):
+            is_unnamed = self.unfinished and value.__module__ == "builtins"  # such as `NoneType`
+            return self._reduce_by_value(value) if is_unnamed else NotImplemented
+        if id(value) in self._indexes or self._is_retained(value):
+            return self._refer(value)
+        if type(value) is CachedFunction:
+            arguments = value.__wrapped__, value.cache_parameters()
+            is_retained = self._find_globals is scopes.find_retained_globals
+            return scopes.find_cache, (id(value) if is_retained else None, *arguments)
+        reduction = super().reducer_override(value)
+        if reduction is NotImplemented or len(reduction) < 6:
+            return reduction
+        create, arguments, state, _, _, set_up = reduction
+        if type(value) is not FunctionType:
+            scopes.sent_classes[id(value)] = value
+            return scopes.receive_class, (id(value), create, arguments), state, None, None, set_up
+        code = value.__code__
+        state = sorted(globals_of(code)), _find_cell_source(code.co_filename), set_up, state
+        return create, arguments, state, None, None, scopes.set_up_function
+
+    def _is_retained(self, definition: Any) -> bool:
+        """Return whether a definition has a cache, or is a global without a mutable closure."""
+        if not self._is_apart or type(definition) is CachedFunction:
+            return self._is_apart
+        members = getattr(sys.modules.get(definition.__module__), "__dict__", {})
+        return members.get(definition.__qualname__) is definition and not is_mutable(definition)
+
+    def _refer(self, value: Any) -> Any:
+        if id(value) not in self._indexes:
+            self._indexes[id(value)] = len(self.retained)
+            self.retained.append(value)
+        return scopes.find_retained, (self._indexes[id(value)],)
+
+    def _select_globals(self, function: Any, copied: Any, used: dict[str, Any]) -> tuple[Any, Any]:
+        submission, module = self._submission, name_module(function.__globals__)
+        assigned = {(module, name) for name in globals_assigned_by(function.__code__)}
+        submission.assigns_globals |= not assigned <= submission.omitted
+        used = {
+            name: submission.carried.get((module, name), value)
+            for name, value in used.items()
+            if (module, name) not in submission.omitted
+        }
+        copied, used = super()._select_globals(function, copied, used)
+        submission.carried.update({(module, name): value for name, value in used.items()})
+        if id(copied) not in self._namespaces:
+            self._namespaces[id(copied)] = _Call(self._find_globals, *copied.items())
+        namespace = self._namespaces[id(copied)]
+        if not self._is_apart:
+            return namespace, used
+        self.held_back.setdefault(id(copied), (namespace, {}))[1].update(used)
+        return namespace, {}
+
+    def list_variables(self, definition: Any) -> Iterator[Any]:
+        """Yield the values that a definition by value will carry in this pickle."""
+        if self._is_retained(definition) or pickling.is_dispatcher(definition):
+            return
+        if type(definition) is CachedFunction:
+            yield vars(definition)["__wrapped__"]
+        elif type(definition) is FunctionType:
+            yield from (one for one in list_captured(definition) if type(one) is not CellType)
+            namespace, module = definition.__globals__, name_module(definition.__globals__)
+            for name in () if self._is_apart else sorted(globals_of(definition.__code__)):
+                if name in namespace and (module, name) not in self._submission.omitted:
+                    yield self._submission.carried.setdefault((module, name), namespace[name])
 
 
-def _read(cell: CellType) -> list[Any]:
-    try:
-        return [cell.cell_contents]
-    except ValueError:  # the variable is not assigned yet
-        return []
+def _is_plain(kind: Any) -> bool:
+    """Return whether no instance of a type can need a reducer, if one has needed none."""
+    is_default = kind.__reduce_ex__ is object.__reduce_ex__ and kind.__reduce__ is object.__reduce__
+    return (is_default and bool(kind.__dictoffset__)) or not has_identity(kind)
 
 
 def _find_cell_source(path: str) -> Any:
     """Return the entry of `linecache` for a notebook's cell, which tracebacks need, or None."""
     entry: Any = linecache.cache.get(path, ())
     return entry if len(entry) == 4 and entry[1] is None and not os.path.exists(path) else None
-
-
-def _list_submodules(values: list[Any], names: set[str]) -> list[ModuleType]:
-    """Return the submodules that a function may reach as attributes of its packages."""
-    packages = [one for one in values if type(one) is ModuleType and "__path__" in vars(one)]
-    count = len(packages)
-    for package in packages:
-        found = (sys.modules.get(f"{package.__name__}.{name}") for name in sorted(names))
-        packages += [one for one in found if type(one) is ModuleType and one not in packages]
-    return packages[count:]
-
-
-# ---- in a worker ---------------------------------------------------------------------------------
-
-
-class Receipt:
-    """The definitions that one call has brought by value. Create it before the call is loaded."""
-
-    def __init__(self) -> None:
-        self.borrowed: list[tuple[dict[str, Any], dict[str, Any], str, Any]] = []
-        _receipts[:] = [self]
-
-    @property
-    def result_reducer(self) -> Callable[[Any], Any] | None:
-        """The `reducer_override` that returns the program's classes to it, if any has arrived."""
-        return _reduce_received_class if _received_classes else None
-
-    def finish(self) -> None:
-        """Store the worker's globals that the call has assigned in its copy."""
-        for own, copy, name, value in self.borrowed:
-            if copy.get(name, value) is not value:
-                own[name] = copy[name]
-        self.borrowed.clear()
-
-
-def _create_cell() -> CellType:
-    return CellType()
-
-
-def _create_globals(identity: dict[str, Any]) -> dict[str, Any]:
-    return {**identity, "__builtins__": builtins}
-
-
-def _find_globals(identity: dict[str, Any]) -> dict[str, Any]:
-    """Return the globals of a module's own functions, or new ones if the worker lacks it."""
-    name = name_module(identity)
-    if name in initialized:
-        return initialized[name][0]
-    if name not in sys.modules:
-        return _create_globals(identity)
-    members = vars(sys.modules[name])
-    if name == MAIN[0]:  # a spawned worker's module has only a copy of them
-        for one in members.values():
-            if type(one) is FunctionType and one.__globals__.get("__name__") in MAIN:
-                return one.__globals__
-    return members
-
-
-def _create_function(code: bytes, namespace: dict[str, Any], closure: Any) -> FunctionType:
-    return FunctionType(marshal.loads(code), namespace, None, None, closure)
-
-
-def _fill(function: Any, state: tuple[Any, ...]) -> None:
-    used, values, contents, attributes, _, source = state
-    if source is not None:
-        linecache.cache[function.__code__.co_filename] = source
-    copy = function.__globals__
-    own_names = initialized.get(name_module(copy), (None, ()))[1]
-    copy.update({name: value for name, value in values.items() if name not in own_names})
-    if missing := [name for name in used if name not in copy and not hasattr(builtins, name)]:
-        own = _find_globals(copy)
-        for name in missing:
-            if name in own:
-                copy[name] = own[name]
-            if _receipts and name in own:
-                _receipts[0].borrowed.append((own, copy, name, own[name]))
-    for index, value in contents.items():
-        function.__closure__[index].cell_contents = value
-    for name, value in attributes.items():
-        setattr(function, name, value)
-
-
-def _cache_function(function: Any, parameters: dict[str, Any]) -> Any:
-    return lru_cache(**parameters)(function)
-
-
-def _receive_class(token: int, create: Callable[..., type], args: tuple[Any, ...]) -> type:
-    cls = create(*args)
-    _received_classes[cls] = token
-    return cls
-
-
-def _reduce_received_class(value: Any) -> Any:
-    if issubclass(type(value), type) and value in _received_classes:
-        return _find_sent_class, (_received_classes[value],)
-    return NotImplemented
-
-
-def _find_sent_class(token: int) -> type:
-    return _sent_classes[token]

@@ -21,8 +21,9 @@ from dsm_native.exceptions import UsageError
 from dsm_native.mp.script import WorkerScript
 
 if TYPE_CHECKING:
-    from dsm_native.mp.by_value import Reducer
-    from dsm_native.mp.parcels import Parcel, ParcelFiles
+    from dsm_native.mp.parcels import Parcel
+    from dsm_native.mp.pieces import PieceStore
+    from dsm_native.mp.reducers import Reducer
 
 COMMON_SHARE = 3  # each chunk unpickles a parcel, so its objects must be in this part of the items
 ARRAY_SHARE = 16  # likewise for a large array, which costs no time unless it is read
@@ -46,7 +47,7 @@ class Packer:
 
     def __init__(self, method: str, initializer: Callable[..., object] | None) -> None:
         self.script, self._initializer = WorkerScript(method), initializer
-        self._files: ParcelFiles | None = None
+        self._files: PieceStore | None = None
         self._held: Any = None  # what the initializer's latest pickle refers to
 
     @property
@@ -71,13 +72,10 @@ class Packer:
         unchecked = list_unchecked(self.script.named, function) or ()
         if is_customized() or not any(map(self.script.lacks, unchecked)):
             return None
-        from dsm_native.mp import by_value, parcels
+        from dsm_native.mp import parcels, reducers
 
-        part = parcels.dump_definitions(function, by_value.Reducer(self.script, None, True))
-        self._held = part.held
-        (stream, *arrays), others = part.message, part.pickle_buffers
-        copies = [stream, *map(bytearray, arrays)], [*map(bytearray, others)]
-        return parcels.load_initializer, copies
+        reduction, self._held = parcels.dump_initializer(function, reducers.Reducer(self.script))
+        return reduction
 
     def pack_call(self, function: Any, args: Any, kwargs: Any) -> Any:
         """Return the function for the request of a single call."""
@@ -87,7 +85,7 @@ class Packer:
         if not (missing or self._may_pass_new_definition(args, kwargs)) or is_customized():
             return function
         passed = [one for one in missing if one is not function]
-        return self._seal(self._create_parcel(function, passed)).bind(args, kwargs)
+        return self._seal(self._create_parcel(function, passed, (args, kwargs))).bind(args, kwargs)
 
     def _may_pass_new_definition(self, args: Any, kwargs: Any) -> bool:
         is_plain = not kwargs and type(args) is tuple and _SCALARS.issuperset(map(type, args))
@@ -95,11 +93,17 @@ class Packer:
 
     def dump_refused(self, request: tuple[Any, ...]) -> Any:
         """Encode a request in which standard pickle has found an object without a name."""
-        parcel = self._seal(self._create_parcel(request[1], []))
+        parcel = self._seal(self._create_parcel(request[1], [], request[2:]))
         return parcel.dump(request)
 
     def pack_map(
-        self, function: Any, items: Any, repeated: list[Any], *, raises: bool = False
+        self,
+        function: Any,
+        items: Any,
+        repeated: list[Any],
+        iterables: Any = None,
+        *,
+        raises: bool = False,
     ) -> Any:
         """Return the function for the requests of a map.
 
@@ -107,21 +111,24 @@ class Packer:
             function: The map's callable.
             items: Its input, or None if that may change an object after it has yielded it.
             repeated: The objects that its items repeat.
+            iterables: Its inputs, if `items` is not the only one.
             raises: Whether to raise any error of pickling, instead of leaving it to the calls.
         """
         is_lazy, is_changed = items is None, self.script.lacks_part(items)
         if not (repeated or is_changed) and self._is_named(function) or is_customized():
             return function
-        reducer = self._create_reducer()
+        reducer, iterables = self._create_reducer(), iterables or [items]
         try:
-            parcel = self._create_parcel(function, repeated, reducer)
+            parcel = self._create_parcel(function, repeated, () if is_lazy else iterables, reducer)
         except Exception as error:
-            if raises or reducer.has_sent or isinstance(error, UsageError):
+            if raises or reducer.submission or isinstance(error, UsageError):
                 raise
             if self._can_pack(function, repeated):  # the error came from a signal handler
                 raise
             return function
-        is_needed = is_changed or reducer.has_sent or parcel.is_large or parcel.is_single_use
+        if reducer.submission:
+            reducer.submission.refuse_generators(function, iterables)
+        is_needed = is_changed or reducer.submission or parcel.is_large or parcel.is_single_use
         if is_needed or not (is_lazy or _is_cheap(parcel)):
             return self._seal(parcel, is_lazy=is_lazy and not repeated)
         return function
@@ -168,16 +175,19 @@ class Packer:
 
     def _create_reducer(self) -> Reducer:
         with importing:
-            from dsm_native.mp.by_value import Reducer
+            from dsm_native.mp.reducers import Reducer
 
         return Reducer(self.script, self._initializer)
 
-    def _create_parcel(self, function: Any, repeated: list[Any], reducer: Any = None) -> Parcel:
+    def _create_parcel(
+        self, function: Any, repeated: list[Any], inputs: Any = (), reducer: Any = None
+    ) -> Parcel:
         with importing:
-            from dsm_native.mp.parcels import Parcel, ParcelFiles
+            from dsm_native.mp.parcels import Parcel
+            from dsm_native.mp.pieces import PieceStore
 
-        self._files = self._files or ParcelFiles()
-        return Parcel(function, repeated, reducer or self._create_reducer())
+        self._files = self._files or PieceStore()
+        return Parcel(function, repeated, reducer or self._create_reducer(), inputs)
 
     def _can_pack(self, function: Any, repeated: list[Any]) -> bool:
         try:
@@ -187,7 +197,7 @@ class Packer:
 
     def _seal(self, parcel: Parcel, *, is_lazy: bool = False) -> Parcel:
         assert self._files is not None
-        script, has_sent = self.script, parcel.reducer.has_sent
+        script, has_sent = self.script, parcel.reducer.submission
         reduces_items = script.has_new_definition() if has_sent else script.is_changed_notebook()
         return parcel.seal(self._files, is_lazy=is_lazy, reduces_items=reduces_items)
 
@@ -234,12 +244,10 @@ def _classify_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> int:
         from dsm_native.mp.parcels import Parcel
 
     if isinstance(packed, Parcel):
-        reducer = packed.reducer
-        if packed.stream_bytes > SMALL_STREAM_BYTES or packed.is_single_use:
+        is_slow = packed.stream_bytes > SMALL_STREAM_BYTES or packed.is_single_use
+        if is_slow or packed.assigns_globals:
             return STATEFUL
-        if reducer.assigns_globals:
-            return STATEFUL
-        parcelled = [*parcelled, *reducer.carried.values()]
+        parcelled = [*parcelled, *packed.carried]
     if not is_mutable(shared := (*parcelled, *rare)):
         return INDEPENDENT
     return STATEFUL if is_mutable(shared, _is_numeric_array) else SHARES_ARRAYS

@@ -1,8 +1,9 @@
 """Parcels: a callable, and the objects that the items repeat, pickled once for many calls.
 
-Each call unpickles its own copy. The buffers of a large parcel are in a memory file, which a worker
-opens through /proc and maps copy-on-write for each call. No process writes that file again, and the
-kernel frees it with the parcel and the last mapping, so a task may retain its copy.
+Each call unpickles its own copy. The globals and cached functions of a callable by value are in a
+second pickle, which a worker retains until they change (scopes.py). Two pickles share no object, so
+a parcel has only one if those globals have a mutable object in common with the callable or the
+items. The worker then retains only the caches.
 
 An object that is in both the callable and an item stays one, as in the standard pool. The items'
 pickle therefore continues that of the parcel. A lazy input may have changed such an object since,
@@ -13,184 +14,64 @@ A call's message is a short head and further buffers. Any thread may create call
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
-import weakref
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from itertools import accumulate
-from typing import Any
+from itertools import count, islice
+from types import CellType, CodeType, FunctionType
+from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.descriptors import reopen_descriptor
-from dsm_native._native.forks import call_in_child
-from dsm_native._native.huge_pages import SharedMapping
 from dsm_native._native.tasks.call_queue import (
     CALL,
     PARCEL,
     BaseParcel,
     decode,
     dump_call,
+    is_definition,
     is_single_use,
 )
-from dsm_native._native.tasks.spool import open_memory_file
-from dsm_native._native.values.messages import dump_part, load_parts
-from dsm_native._native.weak_set import WeakSet
-from dsm_native._tasks.shipping.sharing import is_mutable, list_within
-from dsm_native.exceptions import UsageError
-from dsm_native.mp.by_value import Receipt, Reducer
-from dsm_native.mp.descriptors import Descriptor
+from dsm_native._native.values.messages import load_parts
+from dsm_native._tasks.shipping.sharing import is_mutable, list_captured, list_within
 from dsm_native.mp.initializers import Initializer
+from dsm_native.mp.pieces import Piece, PieceStore, read_file
+from dsm_native.mp.reducers import (
+    OWN,
+    RETAINED,
+    Part,
+    Reducer,
+    dump_parts,
+    retry_without_unsendable,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from dsm_native.mp.scopes import Receipt
 
 LARGE_BYTES = 128 << 10  # a smaller parcel is copied into each call
-HUGE_BYTES = 8 << 20  # a larger file gets huge pages, which each call maps with few page faults
-BUFFER_BYTES_MIN = 16 << 10  # a shorter buffer stays in its stream
-HEAD_STREAM_BYTES = 4 << 10  # a shorter stream stays out of the file
-_ALIGNMENT, _BLOCK_BYTES = 64, 1 << 20
+HEAD_STREAM_BYTES = 4 << 10  # a shorter stream is in the head of each call
 _ATOMS = frozenset({int, float, str, bytes, bool, type(None)})
 _Encoded = tuple[Any, Any, int]  # the results of `dump_call`
-
-
-def _list_offsets(sizes: list[int]) -> list[int]:
-    return [0, *accumulate(-(-size // _ALIGNMENT) * _ALIGNMENT for size in sizes)]
-
-
-class ParcelFile:
-    """A memory file with some buffers."""
-
-    def __init__(self, parts: list[Any]) -> None:
-        self._descriptor = Descriptor(open_memory_file())
-        _files.add(self)
-        number = self._descriptor.fileno()
-        self.sizes = [len(part) for part in parts]
-        self.location = f"/proc/{os.getpid()}/fd/{number}", os.fstat(number).st_ino
-        *offsets, size = _list_offsets(self.sizes)
-        if size >= HUGE_BYTES:
-            os.ftruncate(number, size)
-            with suppress(OSError):  # the address space may be limited
-                SharedMapping(number, size).prefault(0, size)
-        for part, offset in zip(parts, offsets, strict=True):
-            view, done = memoryview(part), 0
-            while done < len(part):
-                done += os.pwrite(number, view[done:], offset + done)
-
-    def holds(self, parts: list[Any]) -> bool:
-        """Return whether the file has these contents."""
-        number = self._descriptor.fileno()
-        return self.sizes == [len(part) for part in parts] and all(
-            os.pread(number, len(block := bytes(part[at : at + _BLOCK_BYTES])), offset + at)
-            == block
-            for part, offset in zip(parts, _list_offsets(self.sizes), strict=False)
-            for at in range(0, len(part), _BLOCK_BYTES)
-        )
-
-    def read(self) -> list[memoryview]:
-        """Return private views of the buffers."""
-        return _map_parts(self._descriptor.fileno(), self.sizes)
-
-    def close(self) -> None:
-        """Release this process's share of the file."""
-        self._descriptor.close()
-
-
-_files: WeakSet[ParcelFile] = WeakSet()
-
-
-def _close_inherited_files() -> None:
-    for file in list(_files):
-        file.close()
-
-
-call_in_child(_close_inherited_files)
-
-
-class ParcelFiles:
-    """The files of one pool's parcels.
-
-    A loop that submits lambdas repeats their large globals, so equal parcels in a row share a file.
-
-    Attributes:
-        bytes_written: The size of all files so far.
-    """
-
-    def __init__(self) -> None:
-        self.bytes_written = 0
-        self._open: WeakSet[ParcelFile] = WeakSet()
-        self._latest: Callable[[], ParcelFile | None] = lambda: None
-
-    def store(self, parts: list[Any]) -> ParcelFile | None:
-        """Return a file with the buffers, or None if this process cannot create one."""
-        with suppress(OSError):
-            if (file := self._latest()) is None or not file.holds(parts):
-                self._open.add(file := ParcelFile(parts))
-                self._latest = weakref.ref(file)
-                self.bytes_written += sum(file.sizes)
-            return file
-        return None
-
-    def close(self) -> None:
-        """Close all files, because the pool has ended."""
-        for file in list(self._open):
-            file.close()
-
-
-def _override(first: Any, second: Any, value: Any) -> Any:
-    return second(value) if (reduction := first(value)) is NotImplemented else reduction
-
-
-class Part:
-    """One pickle of `dump_part`, which refers to shared memory as a call does.
-
-    Attributes:
-        message: The stream, and the buffers of its arrays.
-        pickle_buffers: Its other buffers, if they were asked for.
-        held: What to retain until the pickle is loaded.
-    """
-
-    def __init__(self, value: Any, reducer: Any, memo: Any = None, *, is_first: bool = False):
-        self._reducer, self.memo, self._is_first = reducer, memo, is_first
-        self.pickle_buffers: list[Any] = []
-        self.message, self.held, self.held_bytes = dump_call(value, self._dump)
-
-    def _dump(self, value: Any, refer: Any, _is_result: bool, check: Any, lent: Any) -> Any:
-        override = self._reducer or refer
-        if self._reducer and refer:
-            override = partial(_override, refer, self._reducer)
-        if self._is_first:
-            check = partial(_collect_buffer, self.pickle_buffers, check)
-        message, self.memo = dump_part(value, override, check, lent, self.memo)
-        return message
-
-
-def _collect_buffer(buffers: list[Any], check: Any, buffer: pickle.PickleBuffer) -> bool:
-    if check is not None:
-        check(buffer)
-    if len(view := buffer.raw()) < BUFFER_BYTES_MIN:
-        return True
-    buffers.append(view)
-    return False
-
-
-def dump_definitions(value: Any, reducer: Reducer) -> Part:
-    """Pickle a value that may have functions and classes that the workers lack."""
-
-    def can_pickle(value: Any) -> bool:
-        with suppress(Exception):
-            return bool(Part(value, reducer.copy(), is_first=True))
-        return False
-
-    while True:
-        try:
-            return Part(value, reducer, is_first=True)
-        except UsageError:
-            raise
-        except Exception as error:
-            if not reducer.omit_unsendable(error, can_pickle):
-                raise
+_Sealed = tuple[bytes | Piece, Piece | None, int]  # a stream, its buffers, and how many are arrays
+_serials = count()
 
 
 def _is_of_numpy_or_pandas(value: Any) -> bool:
     return str(type(value).__module__).partition(".")[0] in ("numpy", "pandas")
+
+
+def _list_buffers(part: Part) -> list[Any]:
+    return [*part.message, *part.pickle_buffers]
+
+
+def _discard(parts: list[Part]) -> None:
+    """Close the descriptors that this process holds for the receiver of a pickle."""
+    if any(is_single_use(part.message[0]) for part in parts):
+        for _, value in parts[-1].memo.copy().values():
+            if type(value).__module__ == "multiprocessing.resource_sharer":
+                with suppress(OSError, EOFError):
+                    os.close(value.detach())
 
 
 class Parcel(BaseParcel):
@@ -200,48 +81,145 @@ class Parcel(BaseParcel):
         function: The callable.
         repeated: Objects within the items. The calls refer to them, and do not pickle them again.
         reducer: Reduces the definitions that the workers lack.
+        inputs: The containers of the items or arguments that are known now.
+        original: The parcel that this one replaces for a single call, if any.
 
     Attributes:
-        stream_bytes: The size of the part that each call must unpickle.
-        is_large: Whether the parcel is worth a file.
+        stream_bytes: The size of all streams.
+        is_large: Whether the parcel is worth files.
         is_single_use: Whether the pickle names a descriptor, so that each call needs a new one.
     """
 
-    def __init__(self, function: Any, repeated: list[Any], reducer: Reducer) -> None:
+    def __init__(
+        self,
+        function: Any,
+        repeated: list[Any],
+        reducer: Reducer,
+        inputs: Any = (),
+        original: Parcel | None = None,
+    ) -> None:
         self.function, self._repeated, self.reducer = function, repeated, reducer
-        part = dump_definitions((function, repeated), reducer)
-        self._memo, self._held, self._array_count = part.memo, part.held, len(part.message) - 1
-        self._parts = [*part.message, *part.pickle_buffers]  # the stream comes first
-        self._file: ParcelFile | None = None
-        self.stream_bytes = len(self._parts[0])
-        self.is_large = sum(map(len, self._parts)) >= LARGE_BYTES
-        self.is_single_use = is_single_use(self._parts[0])
+        self._definitions: list[Any] = []  # of the retained pickle
+        self._retained_memo: Any = None
+        if original is None:
+            retained, fresh = retry_without_unsendable(lambda: self._dump_apart(inputs), reducer)
+        else:
+            retained, fresh = [], self._dump_together(original)
+        self._parts, self._retained_count = [*retained, *fresh], len(retained)
+        self._memo, self._held = fresh[-1].memo, [part.held for part in self._parts]
+        streams = [part.message[0] for part in self._parts]
+        self.stream_bytes, self.is_single_use = (
+            sum(map(len, streams)),
+            any(map(is_single_use, streams)),
+        )
+        self._size = sum(len(one) for part in self._parts for one in _list_buffers(part))
+        self.is_large = self._size >= LARGE_BYTES
+        self._serial: int = original._serial if original else next(_serials)
         self._uses, self._reduces_items = iter([True]), False
-        self._objects: dict[int, tuple[int, Any]] | None = None  # a readable copy of the memo
+        self._objects: dict[int, tuple[int, Any]] | None = None  # a readable copy of the memos
         self._bound: tuple[bool, _Encoded, bool] | None = None
+
+    @property
+    def carried(self) -> list[Any]:
+        """The globals of the callable's functions by value."""
+        return [*found.carried.values()] if (found := self.reducer.submission) else []
+
+    @property
+    def assigns_globals(self) -> bool:
+        """Whether one of those functions assigns a global that is not the initializer's."""
+        return (found := self.reducer.submission) is not None and found.assigns_globals
+
+    def _dump_apart(self, inputs: Any) -> tuple[list[Part], list[Part]]:
+        """Return the parts of the retained pickle, if there can be one, and those of the other."""
+        reducer = self.reducer.copy(RETAINED, None, True)
+        fresh = dump_parts(
+            (self.function, self._repeated), reducer, [self.function, *self._repeated]
+        )
+        if (first := reducer.pickler) is None or not first.retained:
+            self._site, self._picklers = None, [first]
+            return [], fresh
+        self._site = _identify_site(first.retained)
+        second = (reducer := self.reducer.copy(RETAINED)).start()
+        contents = [*first.held_back.values()]
+        variables = [*first.retained, *(one for _, values in contents for one in values.values())]
+        retained = dump_parts((contents, first.retained, second.by_value), reducer, variables, True)
+        self._picklers, self._definitions = [first, second], [*first.retained, *second.by_value]
+        if self._are_entangled(retained[-1].memo, fresh[-1].memo, inputs):
+            _discard(fresh)
+            _discard(retained)
+            return [], self._dump_together(self)
+        self._retained_memo = retained[-1].memo
+        return retained, fresh
+
+    def _dump_together(self, original: Parcel) -> list[Part]:
+        reducer = self.reducer.copy(RETAINED)
+        callables = [self.function, *self._repeated] if original is self else []
+        parts = dump_parts((self.function, self._repeated), reducer, callables)
+        self._site, self._picklers, self._definitions = original._site, [reducer.pickler], []
+        return parts
+
+    def _retains_state(self) -> bool:
+        """Return whether the retained pickle may have a mutable object, as any class may."""
+        has_class = any(isinstance(one, type) for one in self._definitions)
+        return has_class or is_mutable((*self.carried, *self._definitions))
+
+    def _are_entangled(self, retained_memo: Any, memo: Any, inputs: Any) -> bool:
+        """Return whether the retained pickle has a mutable object of the callable or the items."""
+        if not self._retains_state():
+            return False
+        others = {*map(id, list_within(inputs, object))} - {id(inputs), *map(id, inputs)}
+        if not (others or is_mutable((self.function, *self._repeated))):
+            return False
+        objects = retained_memo.copy()
+        shared = [objects[key][1] for key in objects.keys() & others.union(memo.copy())]
+        # Two copies of a function are alike, unless it has state. That includes an assigned cell.
+        functions = [one for each in self._picklers if each for one in each.by_value]
+        functions = [one for one in functions if type(one) is FunctionType]
+        own = {id(one) for one in gc.get_referents(*functions) if type(one) in (dict, tuple)}
+        assigned = {id(one) for function in functions for one in list_captured(function)}
+        return any(
+            id(one) in assigned if type(one) is CellType else is_mutable(one)
+            for one in shared
+            if not is_definition(one) and id(one) not in own
+        )
 
     def list_types(self) -> set[type]:
         """Return the types of the objects in the pickle."""
         return {type(value) for _, value in self._memo.copy().values()}
 
-    def seal(self, files: ParcelFiles, *, is_lazy: bool, reduces_items: bool) -> Parcel:
+    def seal(self, store: PieceStore, *, is_lazy: bool, reduces_items: bool) -> Parcel:
         """Copy the buffers, which still belong to the program's objects, and return the parcel.
 
         Args:
-            files: Stores a large parcel.
+            store: Stores the buffers.
             is_lazy: Whether the parcel's objects may change before an item refers to them.
             reduces_items: Whether the items may have definitions that the workers lack by name.
         """
-        self._files, self._is_lazy, self._reduces_items = files, is_lazy, reduces_items
+        self._store, self._is_lazy, self._reduces_items = store, is_lazy, reduces_items
+        if not (is_lazy and self._retains_state()):
+            self._retained_memo = None
         if is_lazy and not self._has_state():
             self._memo = None
-        stream, *buffers = self._parts
-        in_head = self.is_single_use or len(stream) < HEAD_STREAM_BYTES
-        if self.is_large:
-            self._file = files.store(buffers if in_head else self._parts)
-        self._stream = stream if in_head or self._file is None else None
-        self._parts = [] if self._file else [bytearray(one) for one in buffers]
+        self._sealed = [self._seal_part(part) for part in self._parts]
+        self._scope = None if self._site is None else (self._site, self._compute_version())
+        self._parts = []
         return self
+
+    def _seal_part(self, part: Part) -> _Sealed:
+        stream, *buffers = _list_buffers(part)
+        if len(stream) >= HEAD_STREAM_BYTES and not self.is_single_use:
+            stream = self._store.store([stream], self.is_large)
+        piece = self._store.store(buffers, self.is_large) if buffers else None
+        return stream, piece, len(part.message) - 1
+
+    def _compute_version(self) -> tuple[int, int]:
+        """Return a value that changes when a worker must forget what it has retained."""
+        if self.is_single_use:  # each pickle differs
+            return os.getpid(), self._serial
+        # A global that a task assigns may depend on the closure or on the arguments of a `partial`.
+        end = None if self.assigns_globals else self._retained_count or None
+        pieces = [one for part in self._sealed[:end] for one in part[:2]]
+        return os.getpid(), hash((*(one.digest if type(one) is Piece else one for one in pieces),))
 
     def bind(self, args: Any, kwargs: Any) -> Parcel:
         """Prepare the parcel for a single call, and return it.
@@ -261,33 +239,40 @@ class Parcel(BaseParcel):
         mode, _, args, kwargs = request
         is_used = self.is_single_use and not next(self._uses, False)
         if is_used or (self._is_lazy and self._overlaps(args)):
-            parcel = Parcel(self.function, self._repeated, self.reducer)
+            parcel = Parcel(self.function, self._repeated, self.reducer, original=self)
             parcel.is_declined = self.is_declined
             parcel.is_large &= is_used  # unlike files, messages count against the bytes sent ahead
-            parcel.seal(self._files, is_lazy=False, reduces_items=self._reduces_items)
+            parcel.seal(self._store, is_lazy=False, reduces_items=self._reduces_items)
             return parcel.dump(request)
         items = self._bound or self._dump_items((mode, args, kwargs))
-        form, (message, held, held_bytes), is_by_value = items
+        is_continued, (message, held, held_bytes), is_by_value = items
         stream, *buffers = [message] if type(message) is bytes else message
-        file, copied = self._file, self._parts
-        if file is not None and self.is_declined:
-            copied, file = file.read(), None
-        place = None if file is None else (file.location, file.sizes)
-        parcel_form = self._stream, place, len(copied), self._array_count
-        head = pickle.dumps((PARCEL, load_call, (*parcel_form, form, stream, is_by_value), None))
+        copied: list[Any] = []
+        parts = [
+            [one.describe(self.is_declined, copied) if type(one) is Piece else one for one in part]
+            for part in self._sealed
+        ]
+        scope = self._scope and (*self._scope, self._size, self._retained_count, self.is_single_use)
+        form = parts, len(copied), scope, is_continued, stream, is_by_value
+        head = pickle.dumps((PARCEL, load_call, form, None))
         return [head, *copied, *buffers] if copied or buffers else head, (self, held), held_bytes
 
     def _has_state(self) -> bool:
-        return bool(self._repeated) or is_mutable((self.function, *self.reducer.carried.values()))
+        carried = () if self._retained_count else self.carried
+        return bool(self._repeated) or is_mutable((self.function, *carried))
 
     def _overlaps(self, items: Any) -> bool:
-        """Return whether the pickle has a mutable object that is also within the items.
+        """Return whether a pickle has a mutable object that is also within the items.
 
         Objects of numpy and pandas do not count, because each row of a frame shares its index.
         """
-        if self._memo is None or not (parts := list_within(items, object)):
+        memos = [one for one in (self._memo, self._retained_memo) if one is not None]
+        if not memos or not (parts := list_within(items, object)):
             return False
-        objects = self._objects = self._objects or self._memo.copy()
+        if (objects := self._objects) is None:
+            objects = self._objects = {
+                key: one for memo in memos for key, one in memo.copy().items()
+            }
         shared = [one for one in parts if id(one) in objects and type(one) is not tuple]
         return any(is_mutable(one, _is_of_numpy_or_pandas) for one in shared)
 
@@ -296,52 +281,88 @@ class Parcel(BaseParcel):
         _, args, kwargs = call
         has_keywords = kwargs and type(kwargs) is not int  # which is the chunk size of a bundle
         is_plain = not has_keywords and type(args) is tuple and _ATOMS.issuperset(map(type, args))
-        memo = None if self._is_lazy else self._memo
+        memo, has_sent = None if self._is_lazy else self._memo, bool(self.reducer.submission)
         if is_plain or (memo is None and not self._reduces_items):
             with suppress(pickle.PicklingError, AttributeError):  # an item has no name
-                return False, dump_call(call), self.reducer.has_sent
+                return False, dump_call(call), has_sent
         elif not self._reduces_items:
             with suppress(pickle.PicklingError, AttributeError):
-                part = Part(call, None, memo)
-                return True, (part.message, part.held, part.held_bytes), self.reducer.has_sent
-        part = Part(call, self.reducer.copy(), memo)
-        return memo is not None, (part.message, part.held, part.held_bytes), True
+                part = Part(call, None, memo, has_items=True)
+                return True, (part.message, part.held, part.held_bytes), has_sent
+        reducer = self.reducer.detach(self._definitions)
+        part = Part(call, reducer, memo, has_items=True)
+        held = part.held, reducer.pickler and reducer.pickler.shared
+        return memo is not None, (part.message, held, part.held_bytes), True
+
+
+def _identify_site(definitions: list[Any]) -> int:
+    """Return a number for the place of a callable in the source. A redefinition has the same."""
+    names: list[Any] = []
+    for one in definitions:
+        if type(one) is not CodeType:
+            names.append(one.__qualname__)
+        else:
+            names.append(hash(one) if one.co_name == "<lambda>" else one.co_qualname)
+    return hash((*names,))
+
+
+def dump_initializer(function: Any, reducer: Reducer) -> tuple[tuple[Any, ...], Any]:
+    """Return the reduction that sends an initializer by value, and the objects to retain."""
+    (part,) = retry_without_unsendable(lambda: dump_parts(function, reducer.copy(OWN), []), reducer)
+    (stream, *arrays), others = part.message, part.pickle_buffers
+    copies = [stream, *map(bytearray, arrays)], [*map(bytearray, others)]
+    return (load_initializer, copies), (part.held, reducer)
 
 
 # ---- in a worker ---------------------------------------------------------------------------------
 
 
-def _map_parts(descriptor: int, sizes: list[int]) -> list[memoryview]:
-    offsets = _list_offsets(sizes)
-    view = memoryview(SharedMapping(descriptor, max(offsets[-1], 1), 0, False))
-    return [view[offset : offset + size] for offset, size in zip(offsets, sizes, strict=False)]
+def _read_piece(description: Any, copied: Iterator[Any]) -> list[Any] | None:
+    if type(description) is tuple:
+        return read_file(description)
+    return [description] if type(description) is bytes else [*islice(copied, description or 0)]
 
 
-def _open_parts(location: tuple[str, int], sizes: list[int]) -> list[memoryview] | None:
-    link, inode = location
-    with suppress(OSError):
-        number = reopen_descriptor(link, os.O_RDONLY, lambda path: os.stat(path).st_ino == inode)
-        if number is not None:
-            try:
-                return _map_parts(number, sizes)
-            finally:
-                os.close(number)
-    return None
+def _read_parts(parts: list[Any], copied: Iterator[Any]) -> tuple[list[Any], list[Any]] | None:
+    """Return the arguments of `load_parts`, or None if a file is out of reach."""
+    messages, pickle_buffers = [], []
+    for stream_piece, buffer_piece, array_count in parts:
+        stream, buffers = _read_piece(stream_piece, copied), _read_piece(buffer_piece, copied)
+        if stream is None or buffers is None:
+            return None
+        messages.append([*stream, *buffers[:array_count]])
+        pickle_buffers += buffers[array_count:]
+    return messages, pickle_buffers
 
 
 def load_call(head: tuple[Any, ...], buffers: list[Any]) -> tuple[Any, Receipt | None]:
-    """Return the request, or None if its file is out of reach, and its definitions by value."""
-    stream, place, copied_count, array_count, is_continued, item_stream, is_by_value = head
-    parts = buffers[:copied_count] if place is None else _open_parts(*place)
-    if parts is None:
+    """Return the request, or None if a file is out of reach, and its definitions by value."""
+    parts, copied_count, scope_form, is_continued, item_stream, is_by_value = head
+    copied, scope, receipt, retained, retained_count = iter(buffers), None, None, None, 0
+    if is_by_value:
+        from dsm_native.mp import scopes
+    if scope_form is not None:
+        site, version, size, retained_count, is_used_once = scope_form
+        scope = scopes.open_scope(site, version, size)
+        if is_used_once:
+            scope.definitions = None
+        if retained_count and scope.definitions is None:
+            if (retained := _read_parts(parts[:retained_count], copied)) is None:
+                return None, None
+        else:
+            skipped = (one for part in parts[:retained_count] for one in part[:2])
+            copied = islice(copied, sum(one for one in skipped if type(one) is int), None)
+    if (fresh := _read_parts(parts[retained_count:], copied)) is None:
         return None, None
-    if stream is None:
-        stream = parts.pop(0)
-    receipt = Receipt() if is_by_value else None
-    messages = [[stream, *parts[:array_count]], [item_stream, *buffers[copied_count:]]]
-    values = load_parts(messages[: 1 + is_continued], parts[array_count:])
-    mode, args, kwargs = values[1] if is_continued else decode(messages[1])
-    return (mode, values[0][0], args, kwargs), receipt
+    if is_by_value:
+        receipt = scopes.Receipt(scope)
+        if retained is not None:
+            receipt.scope.load(lambda: load_parts(*retained)[-1])
+        receipt.enter()
+    (messages, pickle_buffers), item_message = fresh, [item_stream, *buffers[copied_count:]]
+    values = load_parts([*messages, item_message] if is_continued else messages, pickle_buffers)
+    mode, args, kwargs = values.pop() if is_continued else decode(item_message)
+    return (mode, values[-1][0], args, kwargs), receipt
 
 
 def load_initializer(message: list[Any], pickle_buffers: list[Any]) -> Initializer:

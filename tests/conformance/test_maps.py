@@ -5,7 +5,10 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import operator
+import random
 import threading
+from functools import partial
 from importlib.util import find_spec
 
 import numpy as np
@@ -167,3 +170,37 @@ def test_exception_can_take_the_place_of_its_item(run, name):
     outcomes = read(name, run(int, ["1", "2", "x"], return_exceptions=True))
     assert [*map(type, outcomes)] == [int, int, ValueError]
     assert "item 2 of the map" in outcomes[2].__notes__[-1]
+
+
+@maps()
+def test_generator_in_a_closure_or_default_is_refused_for_several_items(run):
+    dice, seeded = np.random.default_rng(1), random.Random(1)
+
+    def draw(_):
+        return dice.random()
+
+    for function in draw, lambda _, own=seeded: own.random(), partial(operator.call, draw):
+        for items in range(2), iter(range(2)):
+            with pytest.raises(dsm.UsageError, match=r"random generator.* a seed with each item"):
+                run(function, items)
+    assert len(list(run(draw, [0]))) == 1
+
+
+@maps()
+def test_functions_that_share_a_variable_still_share_it(run):
+    count = 0
+
+    def add(step):
+        nonlocal count
+        count = step
+
+    assert list(run(lambda step: add(step) or count, [5])) == [5]
+
+
+@maps()
+def test_writes_to_a_mapped_file_of_the_closure_arrive_or_are_refused(run, name, tmp_path):
+    output = np.memmap(tmp_path / "output", "u1", "w+", shape=3)
+    is_remote = name.startswith("hosts")
+    with pytest.raises(dsm.UsageError, match="lost") if is_remote else contextlib.nullcontext():
+        list(run(lambda at: output.put(at, 7), range(3)))
+    assert [*output] == [0 if is_remote else 7] * 3

@@ -1,8 +1,11 @@
 """The pools of `dsm_native.mp` send the functions that their workers cannot find by name."""
 
 import dataclasses
+import mmap
+import os
 import threading
-from functools import partial
+from functools import cache, partial
+from multiprocessing.shared_memory import SharedMemory
 
 import numpy as np
 import pool_calls as calls
@@ -15,6 +18,7 @@ from dsm_native import mp
 FORK = mp.get_context("fork")
 METHODS = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 LOCK, SETTINGS, DICE = threading.Lock(), {}, np.random.default_rng(1)
+LOADED = None
 
 
 def test_closures_carry_their_variables_and_share_their_cells():
@@ -67,8 +71,124 @@ def test_instances_of_a_local_class_return_as_that_class():
 
 
 def test_global_that_cannot_be_pickled_is_named_at_submission():
-    with FORK.Pool(1) as pool, pytest.raises(TypeError, match="global 'LOCK'"):
+    with FORK.Pool(1) as pool, pytest.raises(TypeError, match="global 'LOCK'.* initializer"):
         pool.apply_async(lambda: LOCK.locked())
+
+
+def test_open_text_file_is_refused_and_not_copied(pool):
+    with open(__file__) as file, pytest.raises(TypeError, match="pickle"):  # noqa: PTH123
+        pool.map(lambda _: file.readline(), range(2))
+
+
+def test_closure_is_sent_whatever_the_order_of_its_variables(pool):
+    class Middle:
+        pass
+
+    early, last = SETTINGS.keys(), {"size": 1}.keys()
+    assert pool.apply(lambda: ([*early], Middle.__name__, [*last])) == ([], "Middle", ["size"])
+
+
+def test_writes_to_shared_mappings_arrive_or_are_refused(pool, tmp_path, monkeypatch):
+    block = SharedMemory(create=True, size=2)
+    try:
+        arrays = [np.frombuffer(mp.RawArray("B", 2), "u1"), np.frombuffer(block.buf, "u1")]
+        monkeypatch.setitem(SETTINGS, "output", np.memmap(tmp_path / "out", "u1", "w+", shape=2))
+        pool.map(lambda at: [one.put(at, 7) for one in (*arrays, SETTINGS["output"])], range(2))
+        assert [one.tolist() for one in (*arrays, SETTINGS["output"])] == [[7, 7]] * 3
+    finally:
+        block.unlink()
+        arrays.clear()
+    anonymous = mmap.mmap(-1, 8)
+    with pytest.raises(dsm.UsageError, match="writes would be lost"):
+        pool.apply_async(lambda: anonymous.write(b"x"))
+
+
+def test_read_only_file_goes_by_reference_and_an_argument_by_copy(pool, tmp_path):
+    (output := np.memmap(tmp_path / "table", "u1", "w+", shape=1 << 22)).fill(3)
+    table = np.memmap(tmp_path / "table", "u1", "r")
+    assert pool.map(lambda at: (table[at], table.flags.writeable), [0]) == [(3, False)]
+    assert pool.report().bytes_sent < 10_000
+    pool.map(partial(lambda array, at: array.put(at, 9), output), [0])
+    assert output[0] == 3
+
+
+def test_worker_retains_globals_while_they_are_unchanged_but_no_closure(monkeypatch):
+    def count(_):
+        SETTINGS["seen"].append(0)
+        fresh.append(0)
+        return len(SETTINGS["seen"]), len(fresh)
+
+    fresh = []
+    monkeypatch.setitem(SETTINGS, "seen", [])
+    with FORK.Pool(1) as pool:
+        assert [*pool.imap(count, range(2)), pool.apply(count, [0])] == [(1, 1), (2, 1), (3, 1)]
+        SETTINGS["seen"] += range(10)
+        assert pool.map(count, range(2), 1) == [(11, 1), (12, 1)]
+
+
+def test_global_that_a_task_assigns_serves_no_other_closure_or_code():
+    def create(path):
+        def predict(_):
+            global LOADED  # noqa: PLW0603
+            LOADED = LOADED or (path, os.urandom(8))
+            return LOADED
+
+        return predict
+
+    with FORK.Pool(1) as pool:
+        models = [one for path in "aba" for one in {*pool.imap(create(path), range(3))}]
+    assert [path for path, _ in models] == [*"aba"]
+
+
+@pytest.mark.parametrize("shares", ["nothing", "a list", "an item", "a connection"])
+def test_helper_retains_its_cache(shares):
+    options, (reader, writer) = [1], mp.Pipe(False)
+    extra = {"a list": options, "a connection": writer}.get(shares)
+
+    @cache
+    def load():
+        return options, os.urandom(8)
+
+    def predict(_):
+        return load()[1], bool(extra)
+
+    items = [options if shares == "an item" else 0] * 4
+    with FORK.Pool(1) as pool, reader, writer:
+        assert len({*pool.map(predict, items, 1)}) == len({*pool.imap(predict, iter(items))}) == 1
+        if extra is None:
+            calls = [pool.apply_async(lambda number=number: predict(number)) for number in range(4)]
+            assert len({call.get(TIMEOUT_S) for call in calls}) == 1
+        earlier = pool.apply(predict, [0])
+        options.append(2)
+        assert pool.apply(predict, [0]) != earlier
+    mp.resource_sharer.stop()
+
+
+def test_object_of_both_a_global_and_the_call_stays_one_and_is_fresh(monkeypatch):
+    monkeypatch.setitem(SETTINGS, "rows", rows := [[], []])
+
+    def add(row):
+        row.append(0)
+        return SETTINGS["rows"]
+
+    with FORK.Pool(1) as pool:
+        for _ in range(2):
+            expected = [[[0], []], [[], [0]]]
+            assert pool.map(add, rows, 1) == list(pool.imap(add, iter(rows))) == expected
+            assert pool.apply(add, [rows[0]]) == pool.apply(lambda: add(rows[0])) == expected[0]
+
+
+def test_pool_with_named_functions_imports_no_pickler():
+    ended = run("""
+import functools, operator, sys, dsm_native.mp as mp
+class Scorer:
+    def __call__(self, x): return x
+with mp.get_context("fork").Pool(1) as pool:
+    pool.map(functools.partial(operator.getitem, [bytes(1 << 20)] * 99), range(99))
+    pool.map(Scorer(), range(99))
+    print("cloudpickle" in sys.modules)
+""")
+    assert ended.stdout == "False\n", ended.stderr
 
 
 def test_global_generator_is_refused_at_submission():
@@ -220,3 +340,32 @@ with mp.get_context("fork").Pool(1) as pool:
         print(pool.apply(read, [items]), *pool.map(read, [items]), *pool.imap(read, [items]))
 """)
     assert ended.stdout.split() == ["True"] + ["2"] * 6, ended.stderr
+
+
+def test_notebook_gets_the_current_attributes_of_a_class_and_its_current_code():
+    ended = run("""
+import functools, os, dsm_native.mp as mp
+with mp.get_context("fork").Pool(1) as pool:
+    class Config:
+        rate = 1
+        def scale(self, x): return load()[0] * self.rate * x
+    @functools.cache
+    def load(): return 1, os.urandom(8)
+    def first(config): return config.scale(1), load()[1]
+    def second(_): return Config.rate
+    results = {*pool.imap(first, [Config(), Config()])}
+    Config.rate = 2
+    print(pool.map(second, [0]))
+    Config.rate = 1
+    print(len(results | {*pool.imap(first, [Config()])}))
+    model = None
+    def predict(_):
+        global model
+        return (model := model or "old")
+    pool.map(predict, [0])
+    def predict(_):
+        global model
+        return (model := model or "new")
+    print(pool.map(predict, [0]))
+""")
+    assert ended.stdout.splitlines() == ["[2]", "1", "['new']"], ended.stderr

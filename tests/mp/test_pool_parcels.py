@@ -21,7 +21,7 @@ from dsm_native import mp
 
 FORK = mp.get_context("fork")
 SIZE = 1 << 20
-RETAINED = []
+RETAINED, OPTIONS = [], []
 
 
 class Model:
@@ -47,7 +47,7 @@ STYLES = {
 }
 
 
-@pytest.mark.parametrize("size", [10, SIZE])
+@pytest.mark.parametrize("size", [10, SIZE // 4, SIZE])
 @pytest.mark.parametrize("style", STYLES)
 def test_object_is_pickled_once_and_each_chunk_gets_a_fresh_copy(pool, style, size):
     Model.pickles, model = 0, Model(size)
@@ -73,6 +73,34 @@ def test_waiting_lambdas_share_one_file_for_an_unchanged_array(pool, tmp_path):
     (tmp_path / "a").unlink()
     (tmp_path / "open").touch()
     assert ([result.get() for result in results], gates.get()) == ([0] * 5 + [7], [None])
+
+
+@pytest.mark.parametrize("place", ["closure", "global", "partial"])
+def test_waiting_calls_share_unchanged_data_although_another_variable_changes(
+    pool, place, monkeypatch
+):
+    for _ in pool._pool:
+        pool.apply_async(time.sleep, [TIMEOUT_S])
+    data = {"text": "x" * SIZE, "trees": [np.zeros(100) for _ in range(1000)]}
+    monkeypatch.setitem(globals(), "RETAINED", data)
+    for number in range(20):
+        monkeypatch.setitem(globals(), "OPTIONS", options := [str(n) for n in range(number)])
+        function = {
+            "closure": lambda _, chosen=options: (chosen, data),
+            "global": lambda _: (OPTIONS, RETAINED),
+            "partial": partial(ignore, options, data),
+        }[place]
+        pool.map_async(function, [0])
+    assert pool.report().bytes_sent < 3 * SIZE
+
+
+def test_waiting_calls_hold_few_descriptors(pool, tmp_path):
+    gates = [pool.apply_async(gates_open, [tmp_path]) for _ in pool._pool]
+    before = len(os.listdir("/proc/self/fd"))
+    maps = [pool.map_async(partial(np.take, np.full(20_000, n)), [0, 1]) for n in range(200)]
+    assert len(os.listdir("/proc/self/fd")) < before + 50
+    (tmp_path / "open").touch()
+    assert [one.get(TIMEOUT_S) for one in gates + maps] == [None] * 2 + [[n, n] for n in range(200)]
 
 
 def gates_open(folder):

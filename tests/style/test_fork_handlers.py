@@ -34,7 +34,7 @@ HANDLERS = {
         "_values/arrays/file_server.py",
         "_values/arrays/references.py",
         "_cluster/dashboard/server.py",
-        "mp/parcels.py",
+        "mp/pieces.py",
         "_tasks/nodes/output.py",
         "_tasks/nodes/relay.py",
         "_tasks/nodes/subprocesses.py",

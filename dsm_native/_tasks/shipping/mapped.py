@@ -118,10 +118,14 @@ class Mappings:
         held: Receives the objects that must stay open until they are unpickled. Without this list,
             only a file that has a name can be passed.
         is_remote: Whether the receiver is on another host.
+        refers_to_read_only: Whether to refer to a read-only view too, if its file has a name.
     """
 
-    def __init__(self, held: list[Any] | None, is_remote: bool = False) -> None:
+    def __init__(
+        self, held: list[Any] | None, is_remote: bool = False, refers_to_read_only: bool = False
+    ) -> None:
         self._held, self._is_remote = held, is_remote
+        self._refers_to_read_only = refers_to_read_only
 
     @cached_property
     def _shared(self) -> list[tuple[int, _Span]]:
@@ -142,9 +146,12 @@ class Mappings:
             UsageError: If the receiver cannot map the memory.
         """
         extent = _find_extent(value)
-        span = self.locate(*extent) if extent and extent[2] else None
-        if not (extent and span and span.is_writable and tensors.is_shared_on_purpose(span.path)):
+        span = self.locate(*extent) if extent and (extent[2] or self._refers_to_read_only) else None
+        if not (extent and span and tensors.is_shared_on_purpose(span.path)):
             return None
+        if not span.is_writable:
+            is_named = self._refers_to_read_only and _find_path(span, False)
+            return _refer(value, extent[0], span) if is_named else None
         subject = f"cannot send the {type(value).__name__} on a writable mapping of {span.path!r}"
         if self._is_remote:
             raise UsageError(
@@ -153,7 +160,7 @@ class Mappings:
             )
         if not (path := _find_path(span, self._held is not None)):
             raise UsageError(
-                f"{subject} to a node, because a node cannot open that memory, and a call's writes "
+                f"{subject} to a worker, because it cannot open that memory, and a call's writes "
                 "would be lost; map a file that has a name, or use dsm.zeros() or dsm.share()"
             )
         if self._held is not None and path != span.path:
@@ -204,8 +211,8 @@ def _open_mapping(span: _Span, is_whole: bool) -> mmap.mmap:
             size, offset = (0, 0) if is_whole else (span.size, span.offset)
             return mmap.mmap(file.fileno(), size, access=access, offset=offset)
     raise UsageError(
-        f"cannot map {span.path!r} on a node: the program has closed, shortened or replaced the "
-        "file; keep it until its tasks have finished"
+        f"cannot map {span.path!r} in a worker: the program has closed, shortened or replaced "
+        "the file; keep it until its tasks have finished"
     )
 
 

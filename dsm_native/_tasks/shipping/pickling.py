@@ -134,11 +134,8 @@ def pickled(
             if type(error) is not RuntimeError:
                 raise
     on_restart()
-    # `__mp_main__` is a real module only in a spawned child. Elsewhere it aliases `__main__`.
-    if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
-        _send_by_value(MAIN[1])
     with io.BytesIO() as file:
-        pickler = _Pickler(file, buffer_callback, shared, is_remote)
+        pickler = Pickler(file, buffer_callback, shared, is_remote)
         try:
             pickler.arrays, pickler.by_value = arrays, by_value
             pickler.extension, pickler.views, pickler.tables = extension, views, tables
@@ -153,7 +150,7 @@ def pickled(
         return file.getvalue()
 
 
-def _add_advice(pickler: _Pickler, error: Exception) -> None:
+def _add_advice(pickler: Pickler, error: Exception) -> None:
     """Add notes to the error of a value that could not be pickled."""
     if not inheritance.is_refused(error):
         pickler.name_culprit(error)
@@ -377,9 +374,10 @@ def _is_helper(definition: Any) -> bool:
     return getattr(sys.modules.get(module), definition.__qualname__, None) is definition
 
 
-class _Pickler(_DefinitionPickler):
-    """Also has the reducers of arrays, and those of `multiprocessing` for connections and sockets.
+class Pickler(_DefinitionPickler):
+    """Sends definitions by value, with their globals. The pools of `mp` have a subclass.
 
+    It also has the reducers of arrays, and those of `multiprocessing` for connections and sockets.
     A manager's proxy is pickled with its authentication key, so that any receiver can use it.
     """
 
@@ -399,6 +397,10 @@ class _Pickler(_DefinitionPickler):
         # The definitions in a result serve only to rebuild it, so copies lose no writes there.
         self._is_result = _on_node and shared is None and not is_remote
         self._mappings = mapped.Mappings(shared, is_remote)
+        self._cells: dict[int, tuple[CellType, CellType]] = {}  # each with its copy, by address
+        # `__mp_main__` is a real module only in a spawned child. Elsewhere it aliases `__main__`.
+        if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
+            _send_by_value(MAIN[1])
 
     def reducer_override(self, value: Any) -> Any:
         if reducer := _INNER_REDUCERS.get(kind := type(value)):
@@ -413,8 +415,6 @@ class _Pickler(_DefinitionPickler):
             text_files.refuse_writable_file(value)
             if self.unfinished and (reference := self._mappings.reduce(value)):
                 return reference
-        if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
-            return _reduce_container(self.containers[type(value)], self.shared, value)
         if by_name := libraries.reduce_shared_object(value):
             return by_name
         is_method = type(value) in (MethodType, BuiltinMethodType)
@@ -422,6 +422,19 @@ class _Pickler(_DefinitionPickler):
             return by_name
         if is_dispatcher(value) and not is_importable(value):
             return _dispatching, (dict(vars(value)["registry"]),)
+        if reduced := self._reduce_data(value):
+            return reduced
+        reduced = self._reduce_by_value(value)
+        if type(reduced) is not tuple or len(reduced) != 6 or type(value) in symbols.KINDS:
+            return reduced
+        if self.by_value is not None:
+            self.by_value.append(value)
+        return self._track_definition(value, self._complete_definition(value, reduced))
+
+    def _reduce_data(self, value: Any) -> Any:
+        """Return the reduction of an array, a container or an object of `multiprocessing`."""
+        if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
+            return _reduce_container(self.containers[type(value)], self.shared, value)
         arrays = getattr(sys.modules.get("numpy"), "ndarray", ())
         if isinstance(value, arrays) and (reducer := reducers().get(type(value))):
             return (self.arrays and self.arrays(value)) or reducer(value)
@@ -436,13 +449,7 @@ class _Pickler(_DefinitionPickler):
         managers = upstream.find_imported("multiprocessing.managers")
         # The proxies of `mp.Manager` have that base class too, but no server.
         if not (managers and isinstance(value, managers.BaseProxy) and "_token" in vars(value)):
-            reduced = self._reduce_by_value(value)
-            if type(reduced) is not tuple or len(reduced) != 6 or type(value) in symbols.KINDS:
-                return reduced
-            if self.by_value is not None:
-                self.by_value.append(value)
-            reduced = known_by_name(value, reduced, self.tables)
-            return self._track_definition(value, reduced)
+            return None
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
@@ -459,7 +466,7 @@ class _Pickler(_DefinitionPickler):
             role, values = "uses the global", {name: owner.__globals__[name] for name in names}
         for name, value in values.items():
             if not (isinstance(value, type | FunctionType) or name.startswith(("__", "_abc_"))):
-                trial = _Pickler(
+                trial = Pickler(
                     io.BytesIO(), lambda _: False, None if self.shared is None else [], False
                 )
                 trial.views, trial._mappings = self.views, self._mappings
@@ -491,38 +498,45 @@ class _Pickler(_DefinitionPickler):
         text_files.refuse_temporary_file(value)
         return super().reducer_override(value)
 
+    def _complete_definition(self, value: Any, reduction: Any) -> Any:
+        """Complete cloudpickle's reduction. A node binds the script's names (definitions.py)."""
+        make, arguments, state, _, _, set_up = reduction
+        if isinstance(value, type):
+            _is_original.setdefault(value, True)
+            if issubclass(value, enum.Enum):
+                members = {name: _member_attributes(value[name]) for name in arguments[3]}
+                set_up, state = _set_up_enum, (*state, set_up, members)
+            elif vars(value).get("__slots__"):
+                # Slots take effect only at class creation. Without them, instances of the copy
+                # would not match the original class.
+                arguments[3]["__slots__"] = vars(value)["__slots__"]
+        else:
+            (code, copied, *others, cells), namespace, slots = (
+                arguments,
+                value.__globals__,
+                state[1],
+            )
+            copied[namespaces.ORIGIN] = namespace.get(namespaces.ORIGIN, id(namespace))
+            used = _add_globals_of_class_bodies(value, slots["__globals__"])
+            copied, slots["__globals__"] = self._select_globals(value, copied, used)
+            if cells:  # cloudpickle gives each function its own, so `nonlocal` would have no effect
+                pairs = zip(value.__closure__, cells, strict=True)
+                cells = tuple(self._cells.setdefault(id(pair[0]), pair)[1] for pair in pairs)
+            make, arguments = namespaces.function_among, (make, code, copied, *others, cells)
+        name = value.__qualname__
+        number = 0
+        if value.__module__ in MAIN and getattr(sys.modules[MAIN[0]], name, None) is value:
+            number = _numbers.get(value) or _numbers.setdefault(value, next(_next))
+        return make, arguments, (set_up, state, name, number), None, None, _set_up
 
-# A node also binds definitions of `__main__` to their names (definitions.py).
-
-
-def known_by_name(value: Any, reduction: Any, tables: Any) -> Any:
-    """Complete cloudpickle's reduction of a class or function by value."""
-    make, arguments, state, _, _, set_up = reduction
-    if isinstance(value, type):
-        _is_original.setdefault(value, True)
-        if issubclass(value, enum.Enum):
-            members = {name: _member_attributes(value[name]) for name in arguments[3]}
-            set_up, state = _set_up_enum, (*state, set_up, members)
-        elif vars(value).get("__slots__"):
-            # Slots take effect only at class creation. Without them, instances of the copy would
-            # not match the original class.
-            arguments[3]["__slots__"] = vars(value)["__slots__"]
-    else:
-        namespace, slots = value.__globals__, state[1]
-        arguments[1][namespaces.ORIGIN] = namespace.get(namespaces.ORIGIN, id(namespace))
-        used = _add_globals_of_class_bodies(value, slots["__globals__"])
-        used = namespaces.globals_to_send(namespace, used)
+    def _select_globals(self, function: Any, copied: Any, used: dict[str, Any]) -> tuple[Any, Any]:
+        """Return the namespace of a function's copy, and the values to store in it."""
+        used = namespaces.globals_to_send(function.__globals__, used)
         if not _on_node:  # a node's functions have passed this, or are imported there
-            used = global_generators.replace_generators(value, used)
-        if tables is not None:
-            used = {name: tables.substitute(one) for name, one in used.items()}
-        slots["__globals__"] = used
-        make, arguments = namespaces.function_among, (make, *arguments)
-    name = value.__qualname__
-    number = 0
-    if value.__module__ in MAIN and getattr(sys.modules[MAIN[0]], name, None) is value:
-        number = _numbers.get(value) or _numbers.setdefault(value, next(_next))
-    return make, arguments, (set_up, state, name, number), None, None, _set_up
+            used = global_generators.replace_generators(function, used)
+        if self.tables is not None:
+            used = {name: self.tables.substitute(one) for name, one in used.items()}
+        return copied, used
 
 
 def _add_globals_of_class_bodies(function: FunctionType, found: dict[str, Any]) -> dict[str, Any]:

@@ -48,7 +48,7 @@ def _rule_for_hashable(kind: type) -> bool | Callable[[Any], Iterable[Any]]:
     if str(kind.__module__).startswith("dsm_native."):  # a handle, or the wrapper of a function
         return _list_wrapped
     if kind is types.FunctionType:
-        return _list_captured
+        return list_captured
     if kind is partial:
         return lambda call: (call.func, *call.args, *call.keywords.values())
     if issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())):
@@ -96,7 +96,8 @@ def _list_wrapped(value: Any) -> Iterable[Any]:
     return (getattr(value, "__dict__", {}).get("function"),)
 
 
-def _list_captured(function: types.FunctionType) -> list[Any]:
+def list_captured(function: types.FunctionType) -> list[Any]:
+    """Return the defaults, attributes and closure values. An assigned variable is its cell."""
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     parts += vars(function).values()
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
