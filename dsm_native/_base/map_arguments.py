@@ -1,6 +1,6 @@
 """Checks the arguments that all maps have in common. tests/conformance/test_maps.py has the rules.
 
-The errors also have the types and the words of the standard library's.
+The errors are those of the standard library, or their subclasses with the same words.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def _parse_count(name: str, value: Any) -> int | None:
     return as_count(name, value)
 
 
-def check_chunksize(chunksize: Any, default: int = 1) -> int:
+def check_chunksize(chunksize: Any, default: int = 1, *, is_of_imap: bool = False) -> int:
     """Return the number of items in a chunk.
 
     A map that chooses a size itself has the `default` 0. It also accepts 0, which a program gets by
@@ -31,7 +31,8 @@ def check_chunksize(chunksize: Any, default: int = 1) -> int:
     if (size := _parse_count("chunksize", chunksize)) is None:
         raise ArgumentTypeError(f"chunksize must be an int, not {chunksize!r}")
     if size < default:
-        raise UsageError(f"chunksize must be >= 1, not {size}")
+        text = f"Chunksize must be 1+, not {size}" if is_of_imap else "chunksize must be >= 1."
+        raise ValueError(text)
     return min(size, COUNT_MAX)
 
 

@@ -137,7 +137,8 @@ class PoolPickler(pickling.Pickler):
         if id(kind := type(value)) in self._plain_kinds:
             return NotImplemented
         if is_definition(value):
-            return self._reduce_definition(value)
+            is_named = kind is FunctionType and value in self._submission.script.named
+            return NotImplemented if is_named else self._reduce_definition(value)
         if issubclass(kind, ModuleType) and sys.modules.get(name := value.__name__) is value:
             return importlib.import_module, (name,)
         if not self.unfinished:

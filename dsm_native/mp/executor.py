@@ -460,7 +460,8 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             ]
             is_lazy = any(type(items) not in (list, tuple, range, repeat) for items in iterables)
             inputs = None if is_lazy else iterables
-            packed = self._packer.pack_map(fn, inputs, [] if is_lazy and bound else common)
+            repeated = [] if is_lazy and bound else common
+            packed = self._packer.pack_map(fn, inputs, repeated, iterables)
             function = _ChunkFunction(fn, packed, bound > 0)
             if bound:
                 submissions = map(partial(self.submit, function), chunks)

@@ -234,7 +234,7 @@ class Pool(standard.Pool, Diagnosis):
         returns_errors: bool,
     ) -> Any:
         self._check_running()
-        chunksize, bound = check_chunksize(chunksize), check_buffersize(buffersize)
+        chunksize, bound = check_chunksize(chunksize, is_of_imap=True), check_buffersize(buffersize)
         is_ordered, is_lazy = kind is _IMapIterator, type(iterable) not in (list, tuple, range)
         func = self._packer.pack_map(func, None if is_lazy else iterable, [], raises=returns_errors)
         outcomes: Any = kind(self, func, iterable, chunksize, is_ordered, bound, returns_errors)

@@ -17,6 +17,7 @@ import torch
 from torch.utils import data
 
 from dsm_native._native import upstream
+from dsm_native.mp.reducers import Target
 from dsm_native.torch._batches import TensorQueue, replace_stacking
 
 
@@ -92,7 +93,8 @@ class Context:
         if index is not None:
             if type(arguments[index]) is not Collator:
                 arguments[index] = Collator(arguments[index], True)
-            options.update(target=partial(_run_worker, options["target"]), args=arguments)
+            target = partial(_run_worker, options["target"], *arguments)
+            options.update(target=Target(target, self._resolve().get_start_method()), args=())
         return self._resolve().Process(*args, **options)
 
 

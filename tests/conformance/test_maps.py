@@ -82,7 +82,7 @@ def test_chunksize_takes_any_whole_number_above_zero(run, name):
     for size in None, 1, 2, np.int64(2), 2.0, 1 << 70:
         assert read(name, run(abs, [-1, -2, -3], chunksize=size)) == [1, 2, 3]
     for items in [], [1]:
-        with pytest.raises(dsm.UsageError, match="chunksize"):
+        with pytest.raises(ValueError, match="[Cc]hunksize"):
             run(abs, items, chunksize=-1)
         for size in 1.5, "2":
             with pytest.raises(dsm.ArgumentTypeError, match="chunksize"):
@@ -94,7 +94,7 @@ def test_chunksize_of_zero_runs_all_items_or_raises(run, name):
     if differs(name, "chooses_chunks"):
         assert list(run(abs, [-1, -2], chunksize=0)) == [1, 2]
     else:
-        with pytest.raises(dsm.UsageError, match="chunksize"):
+        with pytest.raises(ValueError, match="[Cc]hunksize"):
             run(abs, [-1, -2], chunksize=0)
 
 

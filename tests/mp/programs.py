@@ -204,7 +204,9 @@ def generate_step(choose, calls, has_state):
             + [("spoil", "..."), ("callable", "Unpicklable()")]
         )
         lines += [f"items[{choose(range(count))}] = {item}"]
-    call = template.format(f=function, source=choose(SOURCES), chunk=choose([0, 1, 2, 3, 50]))
+    # With a size of 0, the standard pool's `map` runs nothing, and returns None for each item.
+    sizes = [0 if "imap" in template or "chunksize=" in template else 1, 1, 2, 3, 50]
+    call = template.format(f=function, source=choose(SOURCES), chunk=choose(sizes))
     return [*lines, f"show(lambda: {call})", "show(lambda: shared)"]
 
 

@@ -246,7 +246,7 @@ class BasePool(Generic[Results]):
         self._check_running()
         check_progress(progress)
         refuse_bound_generators(func, [iterable], is_importable)
-        return check_chunksize(chunksize), check_buffersize(buffersize)
+        return check_chunksize(chunksize, is_of_imap=True), check_buffersize(buffersize)
 
     # ---- shutdown --------------------------------------------------------------------------------
 

@@ -64,6 +64,24 @@ def test_batches_equal_those_of_pytorch(method):
     assert ended.returncode == 0, ended.stderr
 
 
+def test_worker_that_is_not_forked_gets_lambdas_and_local_classes():
+    ended = run("""if True:
+        import dsm_native as dsm
+        from dsm_native.torch import DataLoader
+        class Squares:
+            def __len__(self): return 4
+            def __getitem__(self, at): return at * at + offset
+        def prepare(worker):
+            global offset
+            offset, started[0] = 100, 1
+        started = dsm.zeros(1)
+        options = {"worker_init_fn": prepare, "multiprocessing_context": "forkserver"}
+        print(*DataLoader(Squares(), 2, num_workers=1, collate_fn=lambda x: sum(x), **options))
+        print(started)
+    """)
+    assert ended.stdout == "201 213\n[1.]\n", ended.stderr
+
+
 def test_a_program_can_retain_every_batch_in_a_default_container():
     source = """if True:
         import resource, torch
