@@ -20,7 +20,7 @@ from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.residents import has_residents
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.frames import record_at
-from dsm_native._native.checkpoints.reload import Reloader
+from dsm_native._native.checkpoints.reload import SKIPPED, Reloader
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size, as_integer, parse_count
 from dsm_native._native.regions.reader import LEVELS
@@ -240,7 +240,8 @@ class Loader:
                 index, _, _ = self._handle.open_region(name, replicas, pickles, True)
             if index != number:
                 raise reader.damaged(f"two regions are named {name!r}")
-            self._replica_counts.append(replicas)
+            # The backing store of a flushed cache may have newer values than the checkpoint.
+            self._replica_counts.append(SKIPPED if entry.get("flushed") else replicas)
             if "shift" in entry:
                 shift = reader.field(entry, "shift", float) + self._shift
                 backed = reader.field(entry, "backed", bool)

@@ -770,7 +770,12 @@ class Cache(CacheBase, Region[Key, Value]):
             timeout: Seconds after which no further save is started. Defaults to no limit.
 
         Returns:
-            The keys that are still unsaved, each with the reason.
+            The keys that other calls have changed meanwhile and that are unsaved, with the reasons.
+
+        Raises:
+            DSMError: If the backing store refuses a value. Its error is the cause. The other values
+                are saved, and the refused ones stay in the cache and are retried.
+            WaitTimeoutError: If values are unsaved after the timeout. They are saved later.
         """
         optional_timeout(timeout)
         return {}

@@ -6,6 +6,7 @@ Checkpoints hold all of these regions as of one instant.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,8 +14,9 @@ from dsm_native._base.validation import EXPIRING, SAVED_REGIONS
 from dsm_native._native.caches.cache import PRESENT, CacheCore
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.values.keys import EncodedKey
 from dsm_native._store.regions.hidden import cached_region, expiring_regions
-from dsm_native.exceptions import UsageError
+from dsm_native.exceptions import CorruptError, UsageError
 
 ENTRIES = SAVED_REGIONS + "cache:"  # followed by the name of the cache
 # Followed by the name. It exists for every write-back cache and holds its failed saves.
@@ -56,6 +58,21 @@ def clock_shift(handle: Handle) -> float:
     return float(lookup(handle, CLOCK, "shift", 0.0))
 
 
+def list_encoded_keys(region: RegionCore) -> Iterator[EncodedKey]:
+    """Decoding a key would import its enum, which this process may not have."""
+    for stripe in range(region._handle.stripes):
+        yield from map(EncodedKey, region._stripe_keys(stripe, True))
+
+
+def has_refusals(cache: CacheCore) -> bool:
+    """Return whether the backing store has refused a key that is still unsaved."""
+    with contextlib.suppress(CorruptError):
+        failures = cached_region(cache._handle, FAILURES + cache.name)
+        keys = list_encoded_keys(failures) if len(failures) else ()
+        return any(cache._entry(key).dirty for key in keys)
+    return True
+
+
 class Entries(CacheCore):
     """The entries of an existing cache."""
 
@@ -78,6 +95,14 @@ class Entries(CacheCore):
 
     def __iter__(self) -> Iterator[Any]:
         return filter(self.__contains__, self._objects)
+
+    _has_refusals = has_refusals
+
+
+def open_write_back(handle: Handle) -> list[Entries]:
+    """Return the entries of each write-back cache."""
+    regions = handle.region_numbers()
+    return [Entries(handle, name) for name in cache_names(handle) if FAILURES + name in regions]
 
 
 class Contents(Entries):

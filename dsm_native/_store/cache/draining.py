@@ -17,13 +17,13 @@ from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import limits
-from dsm_native._store.cache.contents import FAILURES, Entries, cache_names, lookup
+from dsm_native._store.cache.contents import Entries, lookup, open_write_back
+from dsm_native._store.checkpoints.write_back import ANSWER_S
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import DSMError
 
 REQUESTS = OWN_REGIONS + "draining"  # the name of a cache -> ASKED or TAKEN
 ASKED, TAKEN = 1, 2
-ANSWER_S = 3.0  # each user of a cache checks at least once a second
 FLUSH_S = limits.CACHES_S  # when the cluster is closed
 _POLL_S = 0.01
 # By the cache's name: a key that the backing store has refused in the last flush, and the error.
@@ -43,9 +43,8 @@ def serve_request(handle: Handle, name: str, flush: Callable[[float], object]) -
 
 def list_dirty(handle: Handle, skipped: Container[str] = ()) -> list[Entries]:
     """Return the caches that have unsaved values."""
-    regions = handle.region_numbers()
-    names = [one for one in cache_names(handle) if FAILURES + one in regions and one not in skipped]
-    return [cache for one in names if (cache := Entries(handle, one))._dirty_count()]
+    caches = open_write_back(handle)
+    return [one for one in caches if one.name not in skipped and one._dirty_count()]
 
 
 def await_saves(handle: Handle, skipped: Container[str] = ()) -> None:

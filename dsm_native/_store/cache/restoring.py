@@ -13,7 +13,7 @@ import contextlib
 import math
 import pickle
 import struct
-from collections.abc import Container, Iterator
+from collections.abc import Container
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import EXPIRING, SAVED_REGIONS
@@ -32,8 +32,11 @@ from dsm_native._store.cache.contents import (
     Entries,
     cache_names,
     clock_shift,
+    list_encoded_keys,
     lookup,
 )
+from dsm_native._store.cache.contents import open_write_back as open_write_back  # for the hook
+from dsm_native._store.checkpoints.write_back import expose
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, StoreFullError
 
@@ -57,11 +60,12 @@ class Saved(NamedTuple):
     wrapped: bool = False
 
 
-def describe_cache(handle: Handle, region: str) -> dict[str, Any]:
+def describe_cache(handle: Handle, region: str, flushed: Container[str]) -> dict[str, Any]:
     """Return the settings that a restore needs before it loads the entries of a cache."""
     with contextlib.suppress(CorruptError):  # a loss must not stop checkpoints
-        backed = lookup(handle, BACKED, region.removeprefix(ENTRIES), False)
-        return {"backed": bool(backed), "shift": clock_shift(handle)}
+        backed = lookup(handle, BACKED, name := region.removeprefix(ENTRIES), False)
+        settings = {"backed": bool(backed), "shift": clock_shift(handle)}
+        return settings | ({"flushed": True} if name in flushed else {})
     return {}
 
 
@@ -106,7 +110,7 @@ def _resume(handle: Handle, name: str, file_format: int, ready: Container[int]) 
     backed = lookup(handle, BACKED, name, False)
     writes_back = FAILURES + name in handle.region_numbers()
     marks = cached_region(handle, FAILURES + name) if writes_back else None
-    for key in () if entries._index in ready else _encoded_keys(entries._objects):
+    for key in () if entries._index in ready else list_encoded_keys(entries._objects):
         with contextlib.suppress(KeyNotFoundError):  # evicted to make space for another entry
             if file_format == 1:  # its marks list every dirty key
                 saved = _read_format_1(*entries._raw(key))
@@ -116,6 +120,8 @@ def _resume(handle: Handle, name: str, file_format: int, ready: Container[int]) 
             _resume_entry(entries, key, saved, backed)
     if marks is not None:
         _clear(marks)
+        if entries._dirty_count():  # a crash would restore them again
+            expose(handle, name)
     if bound := lookup(handle, BOUNDS, name):
         entries._set_bound(*bound)
         entries._trim()
@@ -133,14 +139,8 @@ def _resume_entry(entries: Entries, key: EncodedKey, saved: Saved, backed: bool)
         entries._drop(key, None)
 
 
-def _encoded_keys(region: RegionCore) -> Iterator[EncodedKey]:
-    """Decoding a key would import its enum, which the restoring process may not have."""
-    for stripe in range(region._handle.stripes):
-        yield from map(EncodedKey, region._stripe_keys(stripe, True))
-
-
 def _clear(region: RegionCore) -> None:
-    for key in _encoded_keys(region):
+    for key in list_encoded_keys(region):
         del region[key]
 
 

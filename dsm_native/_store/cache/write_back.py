@@ -4,7 +4,7 @@ A put sets the entry's dirty flag in the same atomic step as its value. Every pr
 cache checks for dirty entries. The one that holds the saving lock saves them, and clears each flag
 if the entry has not changed meanwhile. The backing store therefore sees one write of a key at a
 time, with the latest value, and after a kill perhaps the same value twice. A refused value is
-retried with pauses that grow up to a limit.
+retried with pauses that grow up to a limit. checkpoints/write_back.py orders saves and checkpoints.
 
 A dirty entry expires like any other, but stays until it is saved.
 """
@@ -16,6 +16,7 @@ import math
 import os
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -31,12 +32,14 @@ from dsm_native._native.lifetime import header
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._store import attached
 from dsm_native._store.cache.cache import Cache
-from dsm_native._store.cache.contents import FAILURES
+from dsm_native._store.cache.contents import FAILURES, has_refusals
 from dsm_native._store.cache.draining import FLUSH_S, REFUSALS, serve_request
 from dsm_native._store.cache.maintenance import PAUSE_S
 from dsm_native._store.cache.settings import CacheSettings
 from dsm_native._store.cache.storage import NO_VALUE, Storage
 from dsm_native._store.cache.waiting import run_locked
+from dsm_native._store.checkpoints import schedule
+from dsm_native._store.checkpoints import write_back as checkpoints
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.regions.region import Key, Value
 from dsm_native._store.sync.locks import Lock
@@ -47,6 +50,7 @@ from dsm_native.exceptions import (
     StoreFullError,
     UsageError,
     VersionConflictError,
+    WaitTimeoutError,
 )
 
 if TYPE_CHECKING:
@@ -68,6 +72,15 @@ class Failure(NamedTuple):
     error: str = "not saved yet"
 
 
+@dataclass
+class _Unsaved:
+    """The entries that one round of saving has left dirty."""
+
+    count: int = 0
+    key: Any = None  # the first one that the backing store has refused
+    error: Exception | None = None
+
+
 class WriteBackCache(Cache[Key, Value]):
     """A `Cache` that was opened with `write="back"`."""
 
@@ -84,6 +97,7 @@ class WriteBackCache(Cache[Key, Value]):
         super().__init__(handle, name, settings, storage)
         self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
         _caches[id(self)] = self
+        checkpoints.declare_store(handle, name, bool(storage._private))
         if storage._private:  # that store ends with this process, so no other could save to it
             return
         header.mark_held(handle.descriptor)
@@ -120,11 +134,29 @@ class WriteBackCache(Cache[Key, Value]):
 
     def flush(self, timeout: Duration | None = None) -> dict[Key, str]:
         """Save all dirty entries now. See `Cache.flush`."""
-        timeout = optional_timeout(timeout)
-        end = time.monotonic() + (math.inf if timeout is None else timeout)
-        self._run_saving(timeout, lambda: self._save(self._dirty_tickets(), end))
-        unsaved = self._keys_of(self._dirty_tickets())
-        return {key: self._failure(key, self._entry(key)).error for key in unsaved}
+        unsaved = self._try_flush(timeout := optional_timeout(timeout))
+        if not unsaved.count:
+            return self._describe_dirty()
+        problem = f"cannot flush cache {self.name!r}: {unsaved.count} values were not saved"
+        if (error := unsaved.error) is None:
+            raise WaitTimeoutError(
+                f"{problem} within {timeout:g} s. They stay in the cache; call flush() again"
+            )
+        raise DSMError(
+            f"{problem}, and the backing store has refused {unsaved.key!r} with "
+            f"{type(error).__name__}: {error}. They stay in the cache and are retried; correct the "
+            "cause, or put another value"
+        ) from error
+
+    def _try_flush(self, timeout: float | None) -> _Unsaved:
+        end, results = time.monotonic() + (math.inf if timeout is None else timeout), []
+        if self._run_saving(timeout, lambda: results.append(self._save_all(end))):
+            return results[0]
+        return _Unsaved(len(self._keys_of(self._dirty_tickets())))
+
+    def _describe_dirty(self) -> dict[Key, str]:
+        keys = self._keys_of(self._dirty_tickets())
+        return {key: self._failure(key, self._entry(key)).error for key in keys}
 
     def _run_saving(self, timeout: float | None, save: Callable[[], object]) -> bool:
         """Call `save` with the saving lock held. Return False if it was not granted in time."""
@@ -133,7 +165,7 @@ class WriteBackCache(Cache[Key, Value]):
     def _flush_in_background(self, timeout: float) -> None:
         def save() -> None:
             with self._maintenance.guard:
-                self._save(self._dirty_tickets(), time.monotonic() + timeout)
+                self._save_all(time.monotonic() + timeout)
 
         self._run_saving(timeout, save)
 
@@ -145,12 +177,17 @@ class WriteBackCache(Cache[Key, Value]):
                     self._save(tickets[first : first + BATCH])
 
         serve_request(self._handle, self.name, self._flush_in_background)
-        if self._dirty_tickets(self._settings.flush_delay, 1):
+        if checkpoints.is_requested(self._handle, self.name) or (
+            self._is_exposed() and not has_refusals(self)  # a complete flush ends that state
+        ):
+            self._flush_in_background(FLUSH_S)
+        elif self._dirty_tickets(self._settings.flush_delay, 1):
             self._run_saving(0, save)
 
     def _save_expired(self, key: Any) -> None:
         def save() -> None:
             if (entry := self._entry(key)).dirty:
+                self._checkpoint_if_exposed()
                 try:
                     self._storage.save({key: entry.value})
                 except Exception as error:
@@ -183,24 +220,58 @@ class WriteBackCache(Cache[Key, Value]):
         failure = Failure(*self._failures.get(key, ()))
         return failure if entry.dirty and failure.version == entry.version else Failure()
 
-    def _save(self, tickets: list[int], end: float = math.inf) -> None:
-        """Save entries with the saving lock held, and start no batch after `end`."""
-        for first in range(0, len(tickets), BATCH):
-            if time.monotonic() < end:
-                self._save_batch(self._keys_of(tickets[first : first + BATCH]), end)
-        self._trim()
+    def _read_dirty(self, tickets: list[int]) -> dict[Any, Entry]:
+        return {key: entry for key in self._keys_of(tickets) if (entry := self._entry(key)).dirty}
 
-    def _save_batch(self, keys: list[Any], end: float) -> None:
+    def _is_exposed(self) -> bool:
+        handle = self._handle
+        return checkpoints.is_exposed(handle, self.name) and schedule.has_schedule(handle)
+
+    def _checkpoint_if_exposed(self) -> None:
+        """Replace a checkpoint that has older unsaved values than the caller has read."""
+        if self._is_exposed():
+            # The periodic checkpoints report a failure. Values then need the backing store most.
+            with contextlib.suppress(DSMError, OSError):
+                schedule.save_if_scheduled(self._handle, final=False, flushes=False)
+
+    def _save_all(self, end: float) -> _Unsaved:
+        """Save all dirty entries with the saving lock held. This answers a checkpoint's request."""
+        token = checkpoints.start_flush(self._handle, self.name)
+        unsaved = self._save(self._dirty_tickets(), end)
+        checkpoints.finish_flush(self._handle, self.name, token, not unsaved.count)
+        return unsaved
+
+    def _save(self, tickets: list[int], end: float = math.inf) -> _Unsaved:
+        """Save entries with the saving lock held, and start no batch after `end`."""
+        unsaved, covered = _Unsaved(), {}
+        if len(tickets) > BATCH and self._is_exposed():  # one checkpoint serves a whole backlog
+            covered = {key: self._entry(key).version for key in self._keys_of(tickets)}
+            self._checkpoint_if_exposed()
+        for first in range(0, len(tickets), BATCH):
+            if time.monotonic() >= end:
+                unsaved.count += len(self._keys_of(tickets[first:]))
+                break
+            entries = self._read_dirty(tickets[first : first + BATCH])
+            if any(covered.get(key) != entry.version for key, entry in entries.items()):
+                self._checkpoint_if_exposed()
+            self._save_batch(entries, end, unsaved)
+        self._trim()
+        return unsaved
+
+    def _save_batch(self, entries: dict[Any, Entry], end: float, unsaved: _Unsaved) -> None:
         """Retry a failed batch key by key, so that one bad value does not hold up the others."""
-        entries = {key: entry for key in keys if (entry := self._entry(key)).dirty}
         try:
             self._storage.save({key: entry.value for key, entry in entries.items()})
         except Exception as error:
             for key, entry in entries.items():
+                if len(entries) > 1 and time.monotonic() < end:
+                    self._save_batch({key: entry}, end, unsaved)
+                    continue
+                unsaved.count += 1
+                if unsaved.error is None:
+                    unsaved.key, unsaved.error = key, error
                 if len(entries) == 1:
                     self._record_failure(key, entry, error)
-                elif time.monotonic() < end:
-                    self._save_batch([key], end)
             return
         for key, entry in entries.items():
             self._record_success(key, entry)
@@ -266,10 +337,10 @@ class WriteBackCache(Cache[Key, Value]):
         """Flush, and record a refusal by the backing store. The cluster reports it."""
         REFUSALS.pop(self._handle, self.name)
         if self._must_save_last():
-            unsaved = self.flush(FLUSH_S)
+            self._try_flush(FLUSH_S)
             if os.getppid() == self._opener_pid:  # the parent has the cache too, and retries
                 return
-            for key, problem in unsaved.items():
+            for key, problem in self._describe_dirty().items():
                 if problem != Failure().error:  # or another process has just written it
                     REFUSALS.set(self._handle, f"{key!r}: {problem}", self.name)
                     break

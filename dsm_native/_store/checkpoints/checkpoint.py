@@ -35,6 +35,7 @@ from dsm_native._store.checkpoints.everything import COUNTS, ImageSaver, Summary
 from dsm_native._store.checkpoints.frames import BEGIN, END, GENS, REGIONS, FrameWriter
 from dsm_native._store.checkpoints.losses import describe_losses, find_losses
 from dsm_native._store.checkpoints.sizing import review_need
+from dsm_native._store.checkpoints.write_back import list_flushed, request_flushes
 from dsm_native._store.regions.consensus_transaction import DECISIONS, held
 from dsm_native._store.sync.channel_numbers import describe_log
 from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
@@ -79,8 +80,8 @@ REGIONS_PER_FRAME = 300  # fits even with the longest names
 POINT_TRIES = 20  # snapshot points that may coincide with a repair
 
 
-def region_table(handle: Handle) -> list[dict[str, Any]]:
-    """Describe all regions in order of creation.
+def region_table(handle: Handle, flushed: set[str]) -> list[dict[str, Any]]:
+    """Describe all regions in order of creation. `flushed` is a result of `list_flushed`.
 
     Internal regions are listed too. Of those, only caches and the first replica of each replicated
     region have their objects saved.
@@ -96,7 +97,7 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
         if name.startswith(SAVED_REGIONS + "cache:"):
             with importing:
                 caches = resolve("saved caches")
-            entry |= caches.describe_cache(handle, name)
+            entry |= caches.describe_cache(handle, name, flushed)
         if level:  # the clock is read after the snapshot: no saved stamp is later
             entry |= {"level": level, "copies": copies, "conflict": choice}
             entry |= {"protocol": protocol, "learners": learners}
@@ -128,7 +129,7 @@ def is_unchanged(handle: Handle, cut: Cut, saved: Before, is_final: bool) -> boo
     words = (memoryview(data).cast("Q") for data in (saved.generations, saved.summary[COUNTS]))
     if not cut.are_stripes_unchanged(*words) or not are_arrays_unchanged(handle, saved.arrays):
         return False
-    settings = _select_settings(_count_nodes(handle), region_table(handle))
+    settings = _select_settings(_count_nodes(handle), region_table(handle, list_flushed(handle)))
     return matches_summary(handle, saved.summary, settings, is_final)
 
 
@@ -242,12 +243,13 @@ def write_checkpoint(
     try:
         header = _build_header(handle, cut, before, number)
         writer.add_text(BEGIN, header)
+        flushed = list_flushed(handle, exposes_others=True)
         arrays = ArraysSaver(handle, before.arrays if before else {})
         catch_up(handle)  # do most of this before array writers are paused
         base = before.summary if before else {}
         image = ImageSaver(handle, cut, base, history, extents, is_final)
         arrays.open(cut, writer, partial(set_point, handle, cut, before))
-        table = region_table(handle)
+        table = region_table(handle, flushed)
         for start in range(0, len(table), REGIONS_PER_FRAME):
             writer.add_text(REGIONS, table[start : start + REGIONS_PER_FRAME])
         arrays.write_rest(writer)
@@ -316,7 +318,7 @@ def write_to_stream(file: Any, buffer: Any) -> None:
 def stream_checkpoint(handle: Handle, file: Any, timeout: float | None) -> CheckpointReport:
     """Write a full checkpoint to an object with `write(bytes)`. See `Cluster.checkpoint`."""
     started = time.perf_counter()
-
+    request_flushes(handle, waits=True, insists=True)
     cut = Cut(handle)
     cut.begin(timeout)
     try:

@@ -18,6 +18,7 @@ from dsm_native._store.checkpoints.ownership import (
 from dsm_native._store.checkpoints.pending import protect_pending
 from dsm_native._store.checkpoints.replacement import protect_backup
 from dsm_native._store.checkpoints.set_aside import sweep_own
+from dsm_native._store.checkpoints.write_back import request_flushes
 
 
 def write_explicit(
@@ -25,6 +26,7 @@ def write_explicit(
 ) -> CheckpointReport:
     """Write a checkpoint, and spare the cluster that has claimed the directory."""
     started = time.perf_counter()
+    request_flushes(handle, waits=True, insists=True)
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
         user = find_recipient(handle, path) if read_claim(path) else 0
         if user:

@@ -36,6 +36,7 @@ from dsm_native._store.checkpoints.ownership import (
 )
 from dsm_native._store.checkpoints.replacement import is_as_left, read_cluster
 from dsm_native._store.checkpoints.set_aside import has_unrestored
+from dsm_native._store.checkpoints.write_back import request_flushes
 from dsm_native.exceptions import CorruptError
 
 
@@ -105,6 +106,7 @@ def save_pending(handle: Handle, path: str, timeout: float) -> bool:
     if not _is_own(pending, path):
         return False
     check = partial(refuse_if_superseded, handle, path)
+    request_flushes(handle, waits=False)
     with directory.writing(handle, pending, timeout) as cut:
         try:
             check()

@@ -138,12 +138,15 @@ def describe_schedule(handle: Handle) -> dict[str, Any] | None:
     }
 
 
-def save_if_scheduled(handle: Handle, path: str | None = None, *, final: bool = True) -> None:
+def save_if_scheduled(
+    handle: Handle, path: str | None = None, *, final: bool = True, flushes: bool = True
+) -> None:
     """Write a checkpoint to the schedule's directory.
 
     Args:
         path: The schedule's directory, if the caller knows it.
         final: Whether no later attempt follows.
+        flushes: Whether to ask for a flush of the write-back caches.
     """
     if path is None and not has_schedule(handle):
         return
@@ -156,7 +159,7 @@ def save_if_scheduled(handle: Handle, path: str | None = None, *, final: bool = 
             "with its checkpoint settings"
         )
     started_at = time.time()
-    save(handle, path, final=final, restores=restores_from(handle, path))
+    save(handle, path, final=final, restores=restores_from(handle, path), flushes=flushes)
     record_checkpoint(handle, started_at)
 
 

@@ -41,6 +41,7 @@ from dsm_native._store.checkpoints.replacement import (
     may_get_backup,
 )
 from dsm_native._store.checkpoints.set_aside import sweep_own
+from dsm_native._store.checkpoints.write_back import ending_exposure, request_flushes
 from dsm_native._store.sync.channel_numbers import seal_log
 from dsm_native.exceptions import ClosedError, CorruptError
 
@@ -51,13 +52,18 @@ FINAL_TIMEOUT_S = 60.0  # the wait for another checkpoint, if no later attempt f
 _STEP = "take a periodic checkpoint"
 
 
-def save(handle: Handle, path: str, *, final: bool = False, restores: bool = False) -> None:
+def save(
+    handle: Handle, path: str, *, final: bool = False, restores: bool = False, flushes: bool = True
+) -> None:
     """Ensure that the directory holds every write that has returned. Concurrent calls share one.
 
     Args:
         final: Whether no later attempt follows.
         restores: Whether the cluster's next start would be restored from the directory.
+        flushes: Whether to ask for a flush of the write-back caches. Only their savers do not.
     """
+    if flushes:
+        request_flushes(handle, waits=not final)
     requested_at = time.monotonic()
     timeout = max(FINAL_TIMEOUT_S, handle.lock_timeout) if final else None
     while True:
@@ -99,7 +105,8 @@ def _try_to_save(
             if last and is_own and read_header(path, last)["monotonic"] > requested_at:
                 return True
         if not is_current(handle, cut, path, final):
-            manifest, _ = write_generation(handle, cut, path, False, final, user, check)
+            with ending_exposure(handle):
+                manifest, _ = write_generation(handle, cut, path, False, final, user, check)
             sweep_own(handle, path, manifest)
         remove_pending(path)
     return True

@@ -108,7 +108,8 @@ def test_unpickling_error_affects_only_its_own_key(shared, label):
     storage = {}
     cache = shared.cache(label, store=storage, write="back")
     cache.update(bad=Unreadable(), good=1)
-    assert "no number" in cache.flush()["bad"]
+    with pytest.raises(dsm.DSMError, match=r"'bad' with .*no number"):
+        cache.flush()
     assert storage == {"good": 1}
     cache["bad"] = 2
     plain = shared.cache(f"{label} plain")

@@ -190,7 +190,10 @@ def test_write_back_refused_value_blocks_no_other(shared, label, storage):
     eventually(lambda: cache.parked() == {"bad": "OSError: no such column"}, "it is set aside")
     eventually(lambda: dict(storage.kept) == {"good": 1, "better": 3}, "the others are saved")
     assert cache["bad"] == 2
-    assert cache.flush() == {"bad": "OSError: no such column"}
+    cache["best"] = 4
+    with pytest.raises(dsm.DSMError, match="refused 'bad' with OSError: no such column") as caught:
+        cache.flush()
+    assert (type(caught.value.__cause__), storage.kept["best"]) == (OSError, 4)
     del storage.trouble["bad"]
     eventually(lambda: storage.kept.get("bad") == 2, "it is tried by itself")
     assert cache.flush(timeout=5) == {}
@@ -344,7 +347,10 @@ def test_write_back_flush_respects_its_timeout(shared, label, storage):
     asked = []
     cache = shared.cache(label, save_many=refuse, write="back", flush_delay=600)
     cache.put_many(dict.fromkeys(range(5)))
-    assert len(cache.flush(0.1)) == 5
+    with pytest.raises(dsm.WaitTimeoutError, match="5 values"):
+        cache.flush(0)
+    with pytest.raises(dsm.DSMError, match="5 values"):
+        cache.flush(0.1)
     assert len(asked) <= 1
     assert shared.cache(label, store=storage, write="back").flush() == {}
 
