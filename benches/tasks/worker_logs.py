@@ -42,7 +42,8 @@ def configure(library: str, path: str, stack: contextlib.ExitStack) -> Callable[
         stack.callback(logger.remove, logger.add(path, rotation=FILE_BYTES))
         return logger.info
     if library in ("rich", "tqdm"):
-        stack.enter_context(contextlib.redirect_stderr(stack.enter_context(open(path, "w"))))
+        file = stack.enter_context(open(path, "w"))  # noqa: SIM115 - the stack closes it
+        stack.enter_context(contextlib.redirect_stderr(file))
         return configure_terminal(library, stack)
     logging.root.addHandler(handler := logging.handlers.RotatingFileHandler(path, "a", FILE_BYTES))
     stack.callback(handler.close)
