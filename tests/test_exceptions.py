@@ -37,7 +37,6 @@ ABOVE_THE_CORE = {
     "ConflictError",
     "QueueEmptyError",
     "QueueFullError",
-    "QueueShutDownError",
     "WaitTimeoutError",
     *(
         "MessagesLostError",

@@ -311,7 +311,7 @@ REASONS = {
     "Cluster.__enter__ Cluster.close Cluster.dashboard Cluster.executor Cluster.subscribe": ONCE,
     "Array.delete Array.notifier Array.shared_memory ArraySegment.open Notifier.*": ONCE,
     "AtomicArray.delete Barrier.delete Condition.delete Counter.delete Event.delete": ONCE,
-    "Lock.delete Queue.delete Semaphore.delete Cache.messages": ONCE,
+    "Lock.delete Queue.delete Queue.shutdown Semaphore.delete Cache.messages": ONCE,
     "Channel.delete Channel.__iter__": ONCE,
     "ClusterExecutor.__enter__ ClusterExecutor.broadcast ClusterExecutor.shutdown": ONCE,
     "Cluster.stop_actor DetachedExecutor.__enter__ DetachedExecutor.shutdown": ONCE,

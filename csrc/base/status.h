@@ -37,6 +37,7 @@
   X(BROKEN, "BrokenBarrierError", "the barrier is broken")                                         \
   X(BEHIND, "ReplicaBehindError", "a replica of a replicated region is lagging")                   \
   X(UNREACHABLE, "UnreachableError", "the link to a replica of a replicated region is cut")        \
+  X(SHUT_DOWN, "QueueShutDownError", "the queue was shut down")                                    \
   X(OS, "SystemCallError", "a system call failed")
 
 typedef enum dsm_status {

@@ -23,7 +23,7 @@
 #define DSM_CONTROL_MAGIC 0x4C5254434D534400ull  /* "\0DSMCTRL" */
 #define DSM_NODE_MAGIC 0x45444F4E4D534400ull     /* "\0DSMNODE" */
 #define DSM_CREATING_MAGIC 0x454B414D4D534400ull /* "\0DSMMAKE": any segment under construction */
-#define DSM_LAYOUT_VERSION 14u
+#define DSM_LAYOUT_VERSION 15u
 #define DSM_BIN_COUNT 112u  /* free-run size bins: four per power of two of pages */
 #define DSM_INLINE_SLOTS 6u /* slots that fit in the first cache line of a stripe copy */
 #define DSM_FIT_COUNT 10u   /* lists of slabs, by their longest free run (stripe/slab_geometry.h) */
@@ -229,18 +229,20 @@ typedef enum dsm_sync_kind {
 _Static_assert((DSM_SYNC_OPENERS + DSM_SYNC_MORE_OPENERS) * 44 >= DSM_PARTICIPANTS_MAX,
                "a bit for every participant");
 
-/* A synchronization primitive (sync/sync.h). The first three cache lines are written when the
+/* A synchronization primitive (sync/sync.h). The fields before `rare_words` are written when the
  * record is named. */
 typedef struct dsm_sync_shm {
-  uint64_t check; /* checksum of the rest of the first three cache lines */
+  uint64_t check; /* checksum of the other fields before `rare_words` */
   uint32_t kind;  /* dsm_sync_kind */
   uint32_t name_bytes;
   uint64_t settings[DSM_SYNC_SETTINGS];
   uint64_t heap_offset; /* its part of the heap; unused if heap_bytes is 0 */
   uint64_t heap_bytes;
   char name[DSM_SYNC_NAME_BYTES];
-  uint8_t reserved[48];
-  dsm_lock_shm lock; /* held for the stores of one change */
+  uint8_t reserved[16];
+  dsm_atomic_u64 rare_words[3]; /* sealed: state that most changes only read */
+  dsm_atomic_u64 limit;         /* sealed (sync/sync_limit.h) */
+  dsm_lock_shm lock;            /* held for the stores of one change */
   dsm_atomic_u64 words[DSM_SYNC_WORDS];
   dsm_atomic_u32 sleep[2];        /* futex words for waiters */
   dsm_atomic_u64 heap_first_page; /* sealed: with heap_pages, the extent that it owns */
@@ -250,7 +252,7 @@ typedef struct dsm_sync_shm {
   dsm_atomic_u64 heap_pages;                /* sealed */
 } dsm_sync_shm;
 _Static_assert(sizeof(dsm_sync_shm) == 448, "seven cache lines");
-_Static_assert(offsetof(dsm_sync_shm, lock) == 192, "what is written once has its own lines");
+_Static_assert(offsetof(dsm_sync_shm, lock) == 192, "rarely written fields have their own lines");
 _Static_assert(offsetof(dsm_sync_shm, words) == 256, "the words begin a line");
 _Static_assert(offsetof(dsm_sync_shm, far_words) == 320, "the far words begin a line");
 

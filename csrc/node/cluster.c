@@ -332,7 +332,7 @@ static void announce_close(dsm_cluster *cluster) {
   dsm_report_closed(&cluster->space);
   if (dsm_load_relaxed_u64(&cluster->references) == 1) return;
   dsm_registry_resign(&cluster->space);
-  dsm_sync_leave_barriers(&call);
+  dsm_sync_announce_exit(&call);
 }
 
 /* An unused cluster may have no process that would return its free memory later. An exclusive

@@ -35,11 +35,9 @@ static void add_object(const dsm_space *space, const dsm_route *route, uint64_t 
   uint64_t replicas = region->replicas < route->count ? region->replicas : route->count;
   uint64_t bytes = (header.value_offset + header.value_bytes) * replicas * weight;
   census->region_bytes[key.region] += bytes;
-  for (unsigned i = 0; i < DSM_CENSUS_ITEMIZED; i++) {
-    if (census->itemized[i] != key.region || key.length < sizeof record) continue;
-    dsm_copy_out(&record, key.bytes, sizeof record);
-    if (record < census->records) census->record_bytes[record] += bytes;
-  }
+  if (!census->itemized[key.region] || key.length < sizeof record) return;
+  dsm_copy_out(&record, key.bytes, sizeof record);
+  if (record < census->records) census->record_bytes[record] += bytes;
 }
 
 static void add_stripe(dsm_call *call, uint32_t stripe, sample *samples, dsm_census *census) {
@@ -62,9 +60,8 @@ static void add_stripe(dsm_call *call, uint32_t stripe, sample *samples, dsm_cen
 
 void dsm_census_take(dsm_call *call, dsm_census *census) {
   sample samples[REGION_TAGS] = {0};
-  for (unsigned i = 0; i < DSM_CENSUS_ITEMIZED; i++)
-    if (census->itemized[i] >= 0)
-      samples[dsm_region_tag((uint16_t)census->itemized[i])].is_exact = true;
+  for (uint32_t region = 0; region < census->regions; region++)
+    if (census->itemized[region]) samples[dsm_region_tag((uint16_t)region)].is_exact = true;
   for (uint32_t stripe = 0; stripe < call->space->stripe_count; stripe++)
     add_stripe(call, stripe, samples, census);
 }

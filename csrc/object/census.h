@@ -13,14 +13,13 @@
 #include "../stripe/table.h"
 
 #define DSM_CENSUS_EXACT_OBJECTS 10000u
-#define DSM_CENSUS_ITEMIZED 2u
 
 /* The caller zeroes both arrays. Sizes cover the header, key and value of all replicas. */
 typedef struct dsm_census {
   uint64_t *region_bytes;
   uint64_t *record_bytes; /* of the itemized regions, by the record of a channel or a queue */
   uint32_t regions, records;
-  int itemized[DSM_CENSUS_ITEMIZED]; /* -1, or a region whose keys start with a record's index */
+  const uint8_t *itemized; /* by region: 1 if its keys start with a record's index */
 } dsm_census;
 
 void dsm_census_take(dsm_call *call, dsm_census *census);

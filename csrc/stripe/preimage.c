@@ -8,10 +8,12 @@
 
 #define LINE_MASK ((uint64_t)DSM_LINE_BYTES - 1)
 
-/* The hidden regions of large queue items and of detached tasks. */
+/* The hidden regions of large queue items, by replication factor, and of detached tasks. */
 static const char work_regions[][20] = {
-    "queues",     "detached states",  "detached receipts", "detached calls", "detached programs",
+    "queues",     "queues.1",         "queues.2",          "queues.3",       "queues.4",
+    "queues.5",   "detached states",  "detached receipts", "detached calls", "detached programs",
     "call parts", "call part counts", "call part holders"};
+_Static_assert(DSM_REPLICAS_MAX == 5, "each replication factor of a queue has its region");
 
 bool dsm_snapshot_includes(const dsm_space *space, uint32_t region) {
   if (dsm_region_is_saved(space, region)) return true;

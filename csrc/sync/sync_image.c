@@ -79,12 +79,13 @@ static dsm_status copy_claims(dsm_call *call, const dsm_sync *sync, dsm_image_pa
     if (claim == 0) return DSM_OK;
     const dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
     DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
-    if ((state & CLAIM_STATE_MASK) == DSM__CLAIM_FREE) continue;
+    state &= CLAIM_STATE_MASK;
+    if (state == DSM__CLAIM_FREE || state == DSM__CLAIM_RESERVED) continue;
     DSM_TRY(dsm__queue_read(call, sync, &at->position, &position));
     DSM_TRY(dsm__queue_read(call, sync, &at->times, &times));
     DSM_TRY(dsm__queue_slot_read(call, sync, dsm__queue_claim_slot(call->space, claim), position,
                                  &item));
-    DSM_TRY(append_item(call, sync, table, &item, times, 1));
+    DSM_TRY(append_item(call, sync, table, &item, dsm__queue_acknowledges(sync) ? times : 0, 1));
   }
 }
 
@@ -136,6 +137,7 @@ static dsm_status copy_slice(dsm_call *call, const dsm_sync *sync, queue_walk *w
   DSM_TRY(dsm_sync_limit(call, sync, &entry.words[DSM_SYNC_QUEUE_MAXSIZE]));
   entry.words[2] = walk->head;
   entry.words[3] = walk->tail;
+  entry.words[4] = sync->settings[DSM_SYNC_QUEUE_REPLICAS];
   DSM_TRY(append(call, table, &entry, sizeof entry));
   DSM_TRY(copy_claims(call, sync, table));
   entry.bytes = table->used - start - sizeof entry;
@@ -146,6 +148,9 @@ static dsm_status copy_slice(dsm_call *call, const dsm_sync *sync, queue_walk *w
 static dsm_status copy_queue(dsm_call *call, const dsm_sync *sync, dsm_sync_image *image) {
   queue_walk walk = {.image = image, .budget = SLICE_ITEMS};
   dsm_status status;
+  uint64_t shutdown;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
+  if (shutdown & DSM__QUEUE_IMMEDIATE) return DSM_OK; /* none of its items will be delivered */
   do {
     DSM_TRY(dsm_sync_take(call, sync));
     status = copy_slice(call, sync, &walk);
@@ -191,6 +196,7 @@ dsm_status dsm_sync_image_put(dsm_call *call, const dsm_sync *sync, const dsm_im
   bool more, acknowledges = dsm__queue_acknowledges(sync);
   dsm_sync_item taken;
   if (item->bytes > (acknowledges ? DSM_SYNC_SLOT_BYTES : DSM_SYNC_ITEM_BYTES) ||
+      (item->codec == DSM_SYNC_REFERENCE && item->bytes > DSM_SYNC_REFERENCE_BYTES) ||
       item->codec == DSM_SYNC_CONTINUATION || (item->deliveries && !acknowledges))
     return dsm_sync_fail_corrupt(call, sync, "a saved queue item is invalid");
   DSM_TRY(dsm_sync_queue_put(call, sync, item->codec, bytes, item->bytes, &more));

@@ -19,7 +19,8 @@ enum { DSM_IMAGE_ATOMICS, DSM_IMAGE_COUNTERS, DSM_IMAGE_QUEUES, DSM_IMAGE_ITEMS,
 typedef struct dsm_image_entry {
   uint64_t bytes; /* that follow */
   uint64_t identity;
-  uint64_t words[DSM_SYNC_SETTINGS]; /* settings; the value; maxsize, acknowledge, head, tail */
+  /* An array's settings; a counter's value; or maxsize, acknowledge, head, tail and replicas. */
+  uint64_t words[DSM_SYNC_SETTINGS];
   uint64_t name_bytes;
   char name[DSM_SYNC_NAME_BYTES];
 } dsm_image_entry;

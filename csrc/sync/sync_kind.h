@@ -25,6 +25,9 @@ dsm_status dsm__sync_queue_clear(dsm_call *call, const dsm_sync *sync);
 /* Frees all blocks of a queue that is being removed. After DSM_CORRUPT some may remain. */
 dsm_status dsm__sync_queue_free(dsm_call *call, const dsm_sync *sync);
 
+/* Checks that a semaphore's derived words are right. The lock must be held. */
+dsm_status dsm__sync_semaphore_check(dsm_call *call, const dsm_sync *sync);
+
 dsm_sync_reap_of dsm__sync_lock_reap;
 dsm_sync_init_of dsm__sync_semaphore_init, dsm__sync_barrier_init, dsm__sync_event_init,
     dsm__sync_condition_init, dsm__sync_queue_init, dsm__sync_replica_init;

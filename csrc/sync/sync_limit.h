@@ -10,11 +10,8 @@
 
 #include "sync.h"
 
-/* The sealed word directly before the lock. The record's checksum ends before it. */
-#define DSM_SYNC_LIMIT_OFFSET (offsetof(dsm_sync_shm, lock) - sizeof(dsm_atomic_u64))
-
 static inline dsm_atomic_u64 *dsm_sync_limit_word(dsm_sync_shm *record) {
-  return (dsm_atomic_u64 *)(void *)((uint8_t *)record + DSM_SYNC_LIMIT_OFFSET);
+  return &record->limit;
 }
 
 static inline dsm_status dsm_sync_limit(dsm_call *call, const dsm_sync *sync, uint64_t *limit) {

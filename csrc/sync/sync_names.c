@@ -148,6 +148,8 @@ static void fill(const dsm_space *space, const dsm_sync_request *request, uint32
   memset(record->name, 0, sizeof record->name);
   memcpy(record->name, request->name, request->name_bytes);
   dsm_sync_set(space, dsm_sync_limit_word(record), request->settings[0]);
+  for (size_t i = 0; i < sizeof record->rare_words / sizeof *record->rare_words; i++)
+    dsm_sync_set(space, &record->rare_words[i], 0);
   dsm__sync_point(space, index, &sync);
   if (fresh || record->kind != DSM_SYNC_QUEUE) {
     memset((void *)record->words, 0, sizeof record->words);

@@ -1,4 +1,4 @@
-/* Puts and takes queue items. sync_queue_taken.c handles items that await acknowledgment. */
+/* Puts and takes queue items. sync_queue_taken.c handles the claims. */
 #include "sync_queue.h"
 
 #include <string.h>
@@ -60,7 +60,8 @@ static dsm_status repair_extras(dsm_call *call, const dsm_sync *sync, uint64_t h
 dsm_status dsm__sync_queue_repair(dsm_call *call, const dsm_sync *sync) {
   uint64_t head, tail;
   DSM_TRY(dsm__queue_chain_repair(call, sync));
-  if (dsm__queue_acknowledges(sync)) return dsm__queue_count_claims(call, sync);
+  DSM_TRY(dsm__queue_count_claims(call, sync));
+  if (dsm__queue_acknowledges(sync)) return DSM_OK;
   DSM_TRY(read_ends(call, sync, &head, &tail));
   DSM_TRY(dsm__queue_follow_tail(call, sync, tail));
   return repair_extras(call, sync, head, tail);
@@ -81,19 +82,93 @@ dsm_status dsm__sync_queue_clear(dsm_call *call, const dsm_sync *sync) {
   return dsm__queue_free_claims(call, sync);
 }
 
+/* `operation` becomes part of the message. */
+static dsm_status fail_shut_down(dsm_call *call, const dsm_sync *sync, const char *operation) {
+  return dsm_fail(call, DSM_SHUT_DOWN, operation, -1, -1, sync->index, 0);
+}
+
+dsm_status dsm_sync_queue_is_shut_down(dsm_call *call, const dsm_sync *sync, bool *is_shut_down) {
+  uint64_t shutdown;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
+  *is_shut_down = shutdown != 0;
+  return DSM_OK;
+}
+
+dsm_status dsm_sync_queue_is_dropping(dsm_call *call, const dsm_sync *sync, bool *is_dropping) {
+  uint64_t shutdown;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
+  *is_dropping = shutdown & DSM__QUEUE_IMMEDIATE;
+  return DSM_OK;
+}
+
+/* The state that a put needs. */
+typedef struct put_place {
+  uint64_t head, tail;
+  bool more; /* there is space for a second item */
+} put_place;
+
+/* A put that has a reservation ignores the bound. */
+static inline dsm_status find_place(dsm_call *call, const dsm_sync *sync, bool is_reserved,
+                                    put_place *out) {
+  uint64_t maxsize, used, reserved;
+  bool is_shut_down;
+  DSM_TRY(dsm_sync_queue_is_shut_down(call, sync, &is_shut_down));
+  if (DSM_UNLIKELY(is_shut_down)) return fail_shut_down(call, sync, "put into");
+  DSM_TRY(dsm_sync_limit(call, sync, &maxsize));
+  DSM_TRY(read_ends(call, sync, &out->head, &out->tail));
+  out->more = true;
+  if (!maxsize || is_reserved) return DSM_OK;
+  DSM_TRY(dsm__queue_length(call, sync, out->head, out->tail, &used));
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_RESERVED, &reserved));
+  used += reserved;
+  if (used >= maxsize) return DSM_RETRY;
+  out->more = used + 1 < maxsize;
+  return DSM_OK;
+}
+
+bool dsm_sync_queue_may_refuse(dsm_space *space, const dsm_sync *sync) {
+  uint64_t maxsize;
+  bool is_shut_down;
+  put_place place;
+  dsm_call call = dsm_call_make(space, 0);
+  /* Reading the head of an unbounded queue would take its cache line from the consumer. */
+  if (dsm_sync_limit(&call, sync, &maxsize) == DSM_OK && maxsize == 0)
+    return dsm_sync_queue_is_shut_down(&call, sync, &is_shut_down) != DSM_OK || is_shut_down;
+  return find_place(&call, sync, false, &place) != DSM_OK;
+}
+
+dsm_status dsm_sync_queue_check_space(dsm_call *call, const dsm_sync *sync, bool *more) {
+  put_place place = {0};
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = find_place(call, sync, false, &place);
+  dsm_lock_drop(&sync->record->lock);
+  *more = place.more;
+  return status;
+}
+
+/* A reference must be deliverable even if memory is exhausted by then (I-9). The chain of items
+ * comes first, because blocks of claims that are no longer needed become its spares. */
+static dsm_status prepare_claims(dsm_call *call, const dsm_sync *sync, const put_place *place) {
+  uint64_t claims;
+  dsm_sync_slot_shm *slot;
+  DSM_TRY(dsm__queue_last(call, sync, place->head, place->tail, &slot));
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_CLAIMS], &claims));
+  return claims ? DSM_OK : dsm__queue_claims_add(call, sync);
+}
+
 static dsm_status put_locked(dsm_call *call, const dsm_sync *sync, uint8_t codec, const void *bytes,
                              uint32_t length, bool *more) {
   dsm_atomic_u64 *words = sync->record->far_words;
-  uint64_t head, tail, end, extra, maxsize, used = 0;
-  DSM_TRY(dsm_sync_limit(call, sync, &maxsize));
-  DSM_TRY(read_ends(call, sync, &head, &tail));
+  uint64_t end, extra;
+  put_place place;
+  DSM_TRY(find_place(call, sync, false, &place));
+  uint64_t tail = place.tail;
+  if (DSM_UNLIKELY(codec == DSM_SYNC_REFERENCE)) DSM_TRY(prepare_claims(call, sync, &place));
   DSM_TRY(dsm__queue_read(call, sync, &words[DSM__QUEUE_EXTRA_PUT], &extra));
-  if (maxsize) DSM_TRY(dsm__queue_length(call, sync, head, tail, &used));
-  if (maxsize && used >= maxsize) return DSM_RETRY;
-  DSM_TRY(dsm__queue_item_write(call, sync, head, tail, codec, bytes, length, &end));
+  DSM_TRY(dsm__queue_item_write(call, sync, place.head, tail, codec, bytes, length, &end));
   DSM_CRASH_POINT("sync.queue.filled");
   dsm_sync_set(call->space, &words[DSM__QUEUE_TAIL], end);
-  *more = !maxsize || used + 1 < maxsize;
+  *more = place.more;
   if (((end - tail) & POSITION_MASK) == 1) return DSM_OK;
   DSM_CRASH_POINT("sync.queue.committed");
   dsm_sync_set(call->space, &words[DSM__QUEUE_EXTRA_PUT], extra + end - tail - 1);
@@ -111,17 +186,63 @@ dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t code
   return status;
 }
 
+static dsm_status reserve_locked(dsm_call *call, const dsm_sync *sync, const void *bytes,
+                                 uint32_t length, dsm_sync_item *out) {
+  put_place place;
+  DSM_TRY(dsm__queue_find_abandoned(call, sync, out));
+  if (out->is_dropped) return DSM_OK;
+  DSM_TRY(find_place(call, sync, false, &place));
+  DSM_TRY(prepare_claims(call, sync, &place));
+  out->more = place.more;
+  return dsm__queue_reserve(call, sync, bytes, length, out);
+}
+
+dsm_status dsm_sync_queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
+                                  uint32_t length, dsm_sync_item *out) {
+  DSM_ASSERT(length <= DSM_SYNC_REFERENCE_BYTES);
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = reserve_locked(call, sync, bytes, length, out);
+  dsm_lock_drop(&sync->record->lock);
+  return status;
+}
+
+static dsm_status put_reserved_locked(dsm_call *call, const dsm_sync *sync,
+                                      const dsm_sync_item *reservation) {
+  uint64_t end;
+  put_place place;
+  DSM_TRY(find_place(call, sync, true, &place));
+  DSM_TRY(dsm__queue_item_write(call, sync, place.head, place.tail, DSM_SYNC_REFERENCE,
+                                reservation->bytes, reservation->length, &end));
+  DSM_TRY(dsm__queue_begin_put(call, sync, reservation, place.tail));
+  DSM_CRASH_POINT("sync.queue.filled");
+  dsm_sync_set(call->space, &sync->record->far_words[DSM__QUEUE_TAIL], end);
+  DSM_CRASH_POINT("sync.queue.committed");
+  return dsm__queue_complete(call, sync, reservation->claim, reservation->receipt, true);
+}
+
+dsm_status dsm_sync_queue_put_reserved(dsm_call *call, const dsm_sync *sync,
+                                       const dsm_sync_item *reservation) {
+  dsm_sync_await_pause(call->space, sync);
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = put_reserved_locked(call, sync, reservation);
+  dsm_lock_drop(&sync->record->lock);
+  if (status == DSM_OK) dsm_sync_wake(sync, 0, 1);
+  return status;
+}
+
 /* A corrupted item is skipped, so that it is reported once and the next ones can be taken. */
-static dsm_status get_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
-  uint64_t head, tail, end, put, taken;
+static dsm_status take_next(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+  uint64_t head, tail, end, put, taken, again;
   DSM_TRY(read_ends(call, sync, &head, &tail));
-  if (dsm__queue_acknowledges(sync)) return dsm__queue_take(call, sync, head, tail, out);
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_AGAIN], &again));
+  if (again || dsm__queue_acknowledges(sync)) return dsm__queue_take(call, sync, head, tail, out);
   if (head == tail) return DSM_RETRY;
   DSM_TRY(read_extras(call, sync, &put, &taken));
   dsm_status status = dsm__queue_item_read(call, sync, head, tail, out, &end);
   if (end == head) return status;
   DSM_CRASH_POINT("sync.queue.copied");
-  if (status == DSM_OK && out->codec == DSM_SYNC_REFERENCE) return DSM_OK;
+  if (status == DSM_OK && out->codec == DSM_SYNC_REFERENCE)
+    return dsm__queue_take(call, sync, head, tail, out);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_HEAD], end);
   out->times = 1;
   out->more = end != tail;
@@ -130,6 +251,24 @@ static dsm_status get_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_item
   DSM_CRASH_POINT("sync.queue.committed");
   dsm_sync_set(call->space, &sync->record->far_words[DSM__QUEUE_EXTRA_TAKEN], now_taken);
   return status;
+}
+
+static dsm_status count_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_queue_counts *out);
+
+static dsm_status get_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+  uint64_t shutdown;
+  dsm_sync_queue_counts counts;
+  DSM_TRY(dsm__queue_find_abandoned(call, sync, out));
+  if (DSM_UNLIKELY(out->is_dropped)) return DSM_OK;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
+  out->is_dropped = shutdown & DSM__QUEUE_IMMEDIATE;
+  dsm_status status = take_next(call, sync, out);
+  if (DSM_LIKELY(!shutdown) || status != DSM_RETRY) return status;
+  if (dsm__queue_acknowledges(sync) && !out->is_dropped) { /* a taken item may still return */
+    DSM_TRY(count_locked(call, sync, &counts));
+    if (counts.unfinished) return DSM_RETRY;
+  }
+  return fail_shut_down(call, sync, "get from");
 }
 
 bool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync) {
@@ -152,42 +291,33 @@ dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync, dsm_sync_ite
   return status;
 }
 
-static dsm_status pass_locked(dsm_call *call, const dsm_sync *sync, uint64_t position) {
-  uint64_t head, tail;
-  DSM_TRY(read_ends(call, sync, &head, &tail));
-  if (head != position || head == tail) return DSM_RETRY;
-  dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_HEAD], head + 1);
-  return DSM_OK;
-}
-
-dsm_status dsm_sync_queue_pass(dsm_call *call, const dsm_sync *sync, uint64_t position) {
-  dsm_sync_await_pause(call->space, sync);
-  DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = pass_locked(call, sync, position);
-  dsm_lock_drop(&sync->record->lock);
-  if (status == DSM_OK) dsm_sync_wake(sync, 1, 1);
-  return status;
-}
-
-/* The number of items that were ever put. */
-static dsm_status count_put(dsm_call *call, const dsm_sync *sync, uint64_t *count) {
-  uint64_t tail, extra;
+/* Without acknowledgement: the items that were put, and are neither done nor dropped. */
+static dsm_status count_not_done(dsm_call *call, const dsm_sync *sync, uint64_t *count) {
+  uint64_t tail, extra, done, shutdown;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_EXTRA_PUT], &extra));
-  *count = tail - extra;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_DONE], &done));
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
+  uint64_t left = (tail - extra - done) & POSITION_MASK;
+  uint64_t dropped = shutdown >> DSM__QUEUE_DROPPED_SHIFT;
+  *count = left > dropped ? left - dropped : 0;
   return DSM_OK;
 }
 
 static dsm_status count_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_queue_counts *out) {
-  uint64_t head, tail, taken, again, done, inside, put;
+  uint64_t head, tail, again, inside, abandoned, shutdown;
   DSM_TRY(read_ends(call, sync, &head, &tail));
-  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &out->claimed));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_AGAIN], &again));
-  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_DONE], &done));
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_RESERVED, &out->reserved));
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_ABANDONED, &abandoned));
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
   DSM_TRY(dsm__queue_length(call, sync, head, tail, &inside));
-  DSM_TRY(count_put(call, sync, &put));
   out->waiting = inside + again;
-  out->unfinished = dsm__queue_acknowledges(sync) ? inside + taken : (put - done) & POSITION_MASK;
+  if (shutdown & DSM__QUEUE_IMMEDIATE) out->waiting = 0;
+  if (!dsm__queue_acknowledges(sync)) return count_not_done(call, sync, &out->unfinished);
+  uint64_t held = out->claimed - again - out->reserved - abandoned;
+  out->unfinished = out->waiting + held;
   return DSM_OK;
 }
 
@@ -199,10 +329,9 @@ dsm_status dsm_sync_queue_count(dsm_call *call, const dsm_sync *sync, dsm_sync_q
 }
 
 static dsm_status done_locked(dsm_call *call, const dsm_sync *sync, uint64_t *left) {
-  uint64_t put, done;
-  DSM_TRY(count_put(call, sync, &put));
+  uint64_t done;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_DONE], &done));
-  *left = (put - done) & POSITION_MASK;
+  DSM_TRY(count_not_done(call, sync, left));
   if (*left == 0)
     return dsm_fail(call, DSM_USAGE, "task_done() was called too many times", -1, -1, 1, 0);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_DONE], done + 1);
@@ -216,5 +345,26 @@ dsm_status dsm_sync_queue_done(dsm_call *call, const dsm_sync *sync) {
   dsm_status status = done_locked(call, sync, &left);
   dsm_lock_drop(&sync->record->lock);
   if (left == 0) dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE);
+  return status;
+}
+
+static dsm_status shut_down_locked(dsm_call *call, const dsm_sync *sync, bool immediate) {
+  uint64_t shutdown;
+  dsm_sync_queue_counts counts;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
+  DSM_TRY(count_locked(call, sync, &counts));
+  if (immediate) shutdown |= counts.waiting << DSM__QUEUE_DROPPED_SHIFT | DSM__QUEUE_IMMEDIATE;
+  dsm_sync_set(call->space, &sync->record->rare_words[DSM__QUEUE_SHUTDOWN], shutdown | 1);
+  DSM_CRASH_POINT("sync.queue.shut");
+  return DSM_OK;
+}
+
+dsm_status dsm_sync_queue_shut_down(dsm_call *call, const dsm_sync *sync, bool immediate) {
+  dsm_sync_await_pause(call->space, sync);
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = shut_down_locked(call, sync, immediate);
+  dsm_lock_drop(&sync->record->lock);
+  dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
+  dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE);
   return status;
 }

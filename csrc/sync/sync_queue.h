@@ -8,7 +8,16 @@
  *      marked with its position and its consumer. The claim is valid once the head has passed that
  *      position. An acknowledgement frees the claim. If the consumer dies or requeues the item, it
  *      is the next one to be delivered.
- *   I  The numbers of claims in use and of items to be redelivered are derived.
+ *   I  A *reference* is an item that names an object in the store. A claim covers every time in
+ *      which the object may exist while its reference is not waiting, so a kill leaks no object.
+ *      Its consumer gets a claim even without acknowledgement. Its producer first takes a
+ *      *reservation*, which is a claim that counts toward the bound, and then stores the object.
+ *   I  The reservation of a dead producer is *abandoned*, and so is the claim of a dead consumer
+ *      without acknowledgement. Such a claim takes no space. The next get or reservation returns
+ *      it, so that the caller deletes the object.
+ *   I  The numbers of claims in use, of items to be redelivered and of reservations are derived.
+ *   I  One store commits a shutdown. After an immediate one, the remaining items are in no count,
+ *      and gets return them as dropped.
  *   I  Each slot has a checksum, salted with the queue and the position. A corrupted item is
  *      reported once and skipped.
  *
@@ -21,14 +30,14 @@
 
 #define DSM_SYNC_QUEUE_MAXSIZE 0u /* settings; 0: no bound */
 #define DSM_SYNC_QUEUE_ACKNOWLEDGE 1u
+#define DSM_SYNC_QUEUE_REPLICAS 2u /* of the objects that references name; 0: the default */
 #define DSM_SYNC_SLOT_BYTES 240u
 #define DSM_SYNC_ITEM_SLOTS 32u
 #define DSM_SYNC_ITEM_BYTES (DSM_SYNC_ITEM_SLOTS * DSM_SYNC_SLOT_BYTES)
-#define DSM_SYNC_CONTINUATION 254u /* the codec of every slot of an item but the first */
-#define DSM_SYNC_CONTINUED 255u    /* the length of a full slot that a continuation follows */
-/* The codec of an item that refers to an object in the store. Without acknowledgement, a get leaves
- * it at the head. The consumer that has fetched the object removes it with dsm_sync_queue_pass. */
-#define DSM_SYNC_REFERENCE 255u
+#define DSM_SYNC_CONTINUATION 254u   /* the codec of every slot of an item but the first */
+#define DSM_SYNC_CONTINUED 255u      /* the length of a full slot that a continuation follows */
+#define DSM_SYNC_REFERENCE 255u      /* the codec of a reference */
+#define DSM_SYNC_REFERENCE_BYTES 48u /* at most, so that it fits a slot of any size */
 
 typedef struct dsm_sync_slot_shm {
   dsm_atomic_u64 head;  /* sealed: bytes 8 | codec 8 | low 28 bits of the position */
@@ -37,12 +46,12 @@ typedef struct dsm_sync_slot_shm {
 } dsm_sync_slot_shm;
 _Static_assert(sizeof(dsm_sync_slot_shm) == 256, "four lines");
 
-/* A claim holds an item that was delivered but not yet acknowledged. */
+/* A claim holds an item that was delivered but not yet acknowledged, or a reservation. */
 typedef struct dsm_sync_claim_shm {
   dsm_atomic_u64 state;    /* sealed: state 2 | party 11 + 11 | serial 20 */
   dsm_atomic_u64 position; /* sealed */
-  dsm_atomic_u64 times;    /* sealed: the delivery count */
-  dsm_atomic_u64 child;    /* sealed: first child in the redelivery heap */
+  dsm_atomic_u64 times;    /* sealed: the delivery count; of a reservation, 1 during its put */
+  dsm_atomic_u64 child;    /* sealed: first child in the redelivery heap, or the tail of a put */
   dsm_atomic_u64 next;     /* next sibling in that heap (sync_queue_again.c) */
 } dsm_sync_claim_shm;
 _Static_assert(sizeof(dsm_sync_claim_shm) == 40, "no gaps");
@@ -50,10 +59,11 @@ _Static_assert(sizeof(dsm_sync_claim_shm) == 40, "no gaps");
 typedef struct dsm_sync_item {
   uint8_t codec;
   uint32_t length;
-  uint32_t claim;   /* with acknowledgement */
+  uint32_t claim;   /* 0 if there is none */
   uint64_t receipt; /* proves that the consumer still owns the claim */
   uint32_t times;   /* deliveries, this one included */
-  bool more;        /* more items are available */
+  bool more;        /* more items are available; after a reservation, more space */
+  bool is_dropped;  /* the caller must delete its object, if any, and acknowledge its claim */
   uint64_t position;
   uint8_t bytes[DSM_SYNC_ITEM_BYTES];
 } dsm_sync_item;
@@ -61,20 +71,37 @@ typedef struct dsm_sync_item {
 typedef struct dsm_sync_queue_counts {
   uint64_t waiting;    /* available items, including those to be redelivered */
   uint64_t unfinished; /* items that are neither acknowledged nor marked as done */
+  uint64_t reserved;   /* reservations of live producers */
+  uint64_t claimed;    /* claims of all kinds */
 } dsm_sync_queue_counts;
 
-/* DSM_RETRY if full, DSM_STORE_FULL. *more: there is space for another item. The length is at most
- * DSM_SYNC_ITEM_BYTES, or DSM_SYNC_SLOT_BYTES with acknowledgement. */
+/* DSM_RETRY if full, DSM_SHUT_DOWN, DSM_STORE_FULL. *more: there is space for another item. The
+ * length is at most DSM_SYNC_ITEM_BYTES, or DSM_SYNC_SLOT_BYTES with acknowledgement. */
 dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t codec,
                               const void *bytes, uint32_t length, bool *more);
-/* Returns DSM_RETRY if the queue is empty, or DSM_STORE_FULL. On DSM_CORRUPT, a corrupt item was
- * discarded. */
+/* Returns the status with which a put would be refused, and changes nothing. */
+dsm_status dsm_sync_queue_check_space(dsm_call *call, const dsm_sync *sync, bool *more);
+/* Checks the same without the lock. The result may be wrong in both ways. */
+bool dsm_sync_queue_may_refuse(dsm_space *space, const dsm_sync *sync);
+/* Reserves the space for a reference, and fails as a put does. If out->is_dropped, it has returned
+ * an abandoned claim instead. Acknowledging a reservation cancels it, and requeuing abandons
+ * it. */
+dsm_status dsm_sync_queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
+                                  uint32_t length, dsm_sync_item *out);
+/* Puts a reserved reference. The reservation stays after DSM_SHUT_DOWN or DSM_STORE_FULL. */
+dsm_status dsm_sync_queue_put_reserved(dsm_call *call, const dsm_sync *sync,
+                                       const dsm_sync_item *reservation);
+/* Returns DSM_RETRY if the queue is empty, DSM_SHUT_DOWN if no item can follow, or DSM_STORE_FULL.
+ * On DSM_CORRUPT, a corrupt item was discarded. */
 dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out);
+/* Refuses all later puts, and wakes all waiters. `immediate` also drops the waiting items. */
+dsm_status dsm_sync_queue_shut_down(dsm_call *call, const dsm_sync *sync, bool immediate);
+/* These two read without the lock. The second reports whether the shutdown was immediate. */
+dsm_status dsm_sync_queue_is_shut_down(dsm_call *call, const dsm_sync *sync, bool *is_shut_down);
+dsm_status dsm_sync_queue_is_dropping(dsm_call *call, const dsm_sync *sync, bool *is_dropping);
 /* Spins for a few microseconds, without the lock, until an item appears to be available. A consumer
  * that keeps up thus saves its producer one system call per item. */
 bool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync);
-/* Takes the item of that position if it is still the next one. */
-dsm_status dsm_sync_queue_pass(dsm_call *call, const dsm_sync *sync, uint64_t position);
 /* Returns DSM_NOT_OWNER if the receipt is stale, for example because the item was redelivered. */
 dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                       uint64_t receipt);

@@ -8,8 +8,8 @@
  *   I  blocks after the last are spares for future items. A queue keeps as many as its items fill,
  *      or 8 if it is short, so that a fluctuating queue rarely allocates memory
  *   I  blocks of claims, with 55 each, form a separate chain. Its first block exists before any
- *      item does, so items can be taken even when memory is exhausted. The others are freed once no
- *      claim is in use
+ *      item needs a claim, so items can be taken even when memory is exhausted. The others are
+ *      freed once no claim is in use
  */
 #ifndef DSM_SYNC_SYNC_QUEUE_CHAIN_H
 #define DSM_SYNC_SYNC_QUEUE_CHAIN_H
@@ -33,6 +33,12 @@
 #define DSM__QUEUE_FIRST_AGAIN 5 /* derived: the next claim to redeliver, or 0 */
 #define DSM__QUEUE_EXTRA_PUT 6   /* derived: continuation slots before the tail */
 #define DSM__QUEUE_EXTRA_TAKEN 7 /* derived: continuation slots before the head */
+#define DSM__QUEUE_SHUTDOWN 0    /* rare words; 0, or dropped items 42 | immediate 1 | 1 */
+#define DSM__QUEUE_RESERVED 1    /* derived: reservations of live producers */
+#define DSM__QUEUE_ABANDONED 2   /* derived: abandoned claims */
+
+#define DSM__QUEUE_IMMEDIATE 2u
+#define DSM__QUEUE_DROPPED_SHIFT 2
 
 #define DSM__QUEUE_WIDE_BITS 8u   /* log2 of a slot's size */
 #define DSM__QUEUE_NARROW_BITS 6u /* the same for a slot with a shorter `bytes` */
@@ -40,6 +46,7 @@
 #define DSM__CLAIM_FREE 0u
 #define DSM__CLAIM_TAKEN 1u
 #define DSM__CLAIM_REQUEUED 2u
+#define DSM__CLAIM_RESERVED 3u /* without a party, it is abandoned */
 #define DSM__CLAIM_SERIAL_SHIFT 24
 
 #define DSM__CLAIMS_PER_BLOCK                                                                      \
@@ -79,6 +86,15 @@ static inline dsm_status dsm__queue_read(dsm_call *call, const dsm_sync *sync,
   return dsm_sync_read(call, sync, word, "the queue's state is corrupt", value);
 }
 
+static inline dsm_status dsm__queue_read_rare(dsm_call *call, const dsm_sync *sync, unsigned word,
+                                              uint64_t *value) {
+  return dsm__queue_read(call, sync, &sync->record->rare_words[word], value);
+}
+
+/* Fills one slot. If `continued`, it must be full. */
+void dsm__queue_slot_write(const dsm_space *space, const dsm_sync *sync, dsm_sync_slot_shm *slot,
+                           uint64_t position, uint8_t codec, const void *bytes, uint32_t size,
+                           bool continued);
 /* Fills the slots from `tail` on, without committing them. *end: the position after the item. */
 dsm_status dsm__queue_item_write(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                                  uint8_t codec, const void *bytes, uint32_t length, uint64_t *end);
@@ -127,10 +143,22 @@ dsm_status dsm__queue_claims_release(dsm_call *call, const dsm_sync *sync, bool 
 dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t claim);
 dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
 
-/* Takes an item with acknowledgement. The lock must be held. */
+/* Takes the next item into a claim. The lock must be held, as for all functions below. */
 dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                            dsm_sync_item *out);
-/* Recomputes the derived words; frees claims that the head has not passed. */
+/* Takes a claim as the reservation of a reference. */
+dsm_status dsm__queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
+                              uint32_t length, dsm_sync_item *out);
+/* Copies an abandoned claim, and sets out->is_dropped to whether there is one. */
+dsm_status dsm__queue_find_abandoned(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out);
+/* Notes that the reservation ends when the tail leaves that position. DSM_NOT_OWNER. */
+dsm_status dsm__queue_begin_put(dsm_call *call, const dsm_sync *sync,
+                                const dsm_sync_item *reservation, uint64_t tail);
+/* Frees a claim if `done`. Otherwise its item is requeued, or its reservation is abandoned. */
+dsm_status dsm__queue_complete(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                               uint64_t receipt, bool done);
+/* Recomputes the derived words. It frees claims that the head has not passed, and reservations that
+ * the tail has passed. */
 dsm_status dsm__queue_count_claims(dsm_call *call, const dsm_sync *sync);
 /* Frees all claims, regardless of their holders. */
 dsm_status dsm__queue_free_claims(dsm_call *call, const dsm_sync *sync);

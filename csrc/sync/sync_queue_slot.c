@@ -11,6 +11,7 @@
 #define CAPACITY(bits) ((1u << (bits)) - (uint32_t)offsetof(dsm_sync_slot_shm, bytes))
 
 _Static_assert(DSM_SYNC_SLOT_BYTES < DSM_SYNC_CONTINUED, "the length fits eight bits");
+_Static_assert(DSM_SYNC_REFERENCE_BYTES <= CAPACITY(DSM__QUEUE_NARROW_BITS), "one slot");
 _Static_assert(sizeof(dsm_sync_slot_shm) == 1u << DSM__QUEUE_WIDE_BITS, "a wide slot is complete");
 _Static_assert(DSM_SYNC_ITEM_BYTES / CAPACITY(DSM__QUEUE_NARROW_BITS) < DSM_SYNC_BLOCK_BYTES >>
                    DSM__QUEUE_NARROW_BITS,
@@ -33,6 +34,16 @@ static uint64_t check_of(const dsm_sync *sync, uint64_t position, const void *by
   return dsm_hash64(bytes, length, CHECK_SEED + ((uint64_t)sync->index << 44) + position);
 }
 
+void dsm__queue_slot_write(const dsm_space *space, const dsm_sync *sync, dsm_sync_slot_shm *slot,
+                           uint64_t position, uint8_t codec, const void *bytes, uint32_t size,
+                           bool continued) {
+  memcpy(slot->bytes, bytes, size);
+  dsm_store_relaxed_u64(&slot->check, check_of(sync, position, bytes, size));
+  dsm_sync_set(space, &slot->head,
+               (uint64_t)(continued ? DSM_SYNC_CONTINUED : size) << 36 | (uint64_t)codec << 28 |
+                   (position & SLOT_POSITION_MASK));
+}
+
 dsm_status dsm__queue_item_write(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                                  uint8_t codec, const void *bytes, uint32_t length, uint64_t *end) {
   dsm_sync_slot_shm *slot;
@@ -41,11 +52,7 @@ dsm_status dsm__queue_item_write(dsm_call *call, const dsm_sync *sync, uint64_t 
   for (const uint8_t *source = bytes;; source += CAPACITY(bits)) {
     bool continued = length > CAPACITY(bits);
     uint32_t size = continued ? CAPACITY(bits) : length;
-    memcpy(slot->bytes, source, size);
-    dsm_store_relaxed_u64(&slot->check, check_of(sync, tail, source, size));
-    dsm_sync_set(call->space, &slot->head,
-                 (uint64_t)(continued ? DSM_SYNC_CONTINUED : size) << 36 | (uint64_t)codec << 28 |
-                     (tail & SLOT_POSITION_MASK));
+    dsm__queue_slot_write(call->space, sync, slot, tail, codec, source, size, continued);
     *end = tail = after(tail);
     if (!continued) return DSM_OK;
     length -= size;

@@ -1,4 +1,4 @@
-/* The claims that hold taken items of a queue until they are acknowledged. */
+/* The claims of a queue. They hold taken items until they are acknowledged, and reservations. */
 #include <string.h>
 
 #include "../base/crash.h"
@@ -32,11 +32,38 @@ static uint64_t with_state(uint64_t before, uint64_t state) {
   return serial_of(before) << DSM__CLAIM_SERIAL_SHIFT | state;
 }
 
-static dsm_status add(dsm_call *call, const dsm_sync *sync, unsigned word, int64_t difference) {
+static bool is_reservation(uint64_t state) {
+  return (state & STATE_MASK) == DSM__CLAIM_RESERVED;
+}
+
+static bool is_abandoned(uint64_t state) {
+  return state == with_state(state, DSM__CLAIM_RESERVED);
+}
+
+/* The state of a claim whose holder has given it up or died. */
+static uint64_t released_state(uint64_t state, bool may_requeue) {
+  bool is_requeued = may_requeue && !is_reservation(state);
+  return with_state(state, is_requeued ? DSM__CLAIM_REQUEUED : DSM__CLAIM_RESERVED);
+}
+
+static dsm_status add_to(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *word,
+                         int64_t difference) {
   uint64_t value;
-  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[word], &value));
-  dsm_sync_set(call->space, &sync->record->words[word], value + (uint64_t)difference);
+  DSM_TRY(dsm__queue_read(call, sync, word, &value));
+  dsm_sync_set(call->space, word, value + (uint64_t)difference);
   return DSM_OK;
+}
+
+static dsm_status add(dsm_call *call, const dsm_sync *sync, unsigned word, int64_t difference) {
+  return add_to(call, sync, &sync->record->words[word], difference);
+}
+
+/* Adds to the count of the reservations that have this state. */
+static dsm_status count_reservation(dsm_call *call, const dsm_sync *sync, uint64_t state,
+                                    int64_t difference) {
+  if (!is_reservation(state)) return DSM_OK;
+  unsigned word = is_abandoned(state) ? DSM__QUEUE_ABANDONED : DSM__QUEUE_RESERVED;
+  return add_to(call, sync, &sync->record->rare_words[word], difference);
 }
 
 static dsm_status free_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim, uint64_t state) {
@@ -57,31 +84,53 @@ static dsm_status none_taken(dsm_call *call, const dsm_sync *sync) {
   return released ? dsm__queue_count_claims(call, sync) : DSM_OK;
 }
 
+/* Checks a claim that is marked as in use, whose holder may have been killed during a change. */
+static dsm_status settle(dsm_call *call, const dsm_sync *sync, dsm_sync_claim_shm *at,
+                         uint64_t state, bool *is_valid) {
+  uint64_t position, head, tail, is_putting;
+  *is_valid = true;
+  if (is_abandoned(state)) return DSM_OK;
+  if (!is_reservation(state)) { /* the item is taken once the head has passed it */
+    DSM_TRY(dsm__queue_read(call, sync, &at->position, &position));
+    DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
+    *is_valid = position != head;
+    return DSM_OK;
+  }
+  DSM_TRY(dsm__queue_read(call, sync, &at->times, &is_putting));
+  if (!is_putting) return DSM_OK;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
+  DSM_TRY(dsm__queue_read(call, sync, &at->child, &position));
+  *is_valid = position == tail;
+  if (*is_valid) dsm_sync_set(call->space, &at->times, 0); /* other puts will move the tail */
+  return DSM_OK;
+}
+
 dsm_status dsm__queue_count_claims(dsm_call *call, const dsm_sync *sync) {
-  uint64_t head, state, position, taken = 0, again = 0;
+  uint64_t state, taken = 0, again = 0, reserved = 0, abandoned = 0;
   uint32_t claim = 0;
-  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_FREE], 0);
   dsm_sync_set(call->space, &sync->record->far_words[DSM__QUEUE_FIRST_AGAIN], 0);
   for (;;) {
     DSM_TRY(dsm__queue_claim_next(call, sync, &claim));
     if (claim == 0) break;
     dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
+    bool is_valid = false;
     DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
-    if ((state & STATE_MASK) != DSM__CLAIM_FREE)
-      DSM_TRY(dsm__queue_read(call, sync, &at->position, &position));
-    /* The head was not advanced past this position, so the item was not taken. */
-    if ((state & STATE_MASK) == DSM__CLAIM_FREE || position == head) {
+    if ((state & STATE_MASK) != DSM__CLAIM_FREE) DSM_TRY(settle(call, sync, at, state, &is_valid));
+    if (!is_valid) {
       DSM_TRY(free_claim(call, sync, claim, state));
       continue;
     }
     taken++;
+    if (is_reservation(state)) ++*(is_abandoned(state) ? &abandoned : &reserved);
     if ((state & STATE_MASK) != DSM__CLAIM_REQUEUED) continue;
     DSM_TRY(dsm__queue_again_add(call, sync, claim));
     again++;
   }
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_TAKEN], taken);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_AGAIN], again);
+  dsm_sync_set(call->space, &sync->record->rare_words[DSM__QUEUE_RESERVED], reserved);
+  dsm_sync_set(call->space, &sync->record->rare_words[DSM__QUEUE_ABANDONED], abandoned);
   return taken ? DSM_OK : none_taken(call, sync);
 }
 
@@ -185,40 +234,105 @@ dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, 
   return status;
 }
 
-static dsm_status complete_locked(dsm_call *call, const dsm_sync *sync, uint32_t claim,
-                                  uint64_t receipt, bool done) {
-  uint64_t state = 0, taken;
+static dsm_status check_receipt(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                                uint64_t receipt) {
+  uint64_t state = 0;
   bool ok = dsm_sync_block_ours(call->space, sync, claim >> DSM__CLAIM_BITS);
   /* An invalid word may belong to a reused block. The caller no longer owns it in either case. */
   if (ok) state = dsm_sync_get(call->space, &dsm__queue_claim(call->space, claim)->state, &ok);
-  if (!ok || state != receipt)
-    return dsm_fail(call, DSM_NOT_OWNER, "the item was already acknowledged or redelivered", -1, -1,
-                    state, receipt);
+  if (ok && state == receipt) return DSM_OK;
+  return dsm_fail(call, DSM_NOT_OWNER, "the item was already acknowledged or redelivered", -1, -1,
+                  state, receipt);
+}
+
+dsm_status dsm__queue_complete(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                               uint64_t receipt, bool done) {
+  uint64_t taken;
+  DSM_TRY(check_receipt(call, sync, claim, receipt));
+  DSM_TRY(count_reservation(call, sync, receipt, -1));
   if (!done) {
-    dsm_sync_set(call->space, &dsm__queue_claim(call->space, claim)->state,
-                 with_state(state, DSM__CLAIM_REQUEUED));
+    uint64_t state = released_state(receipt, true);
+    dsm_sync_set(call->space, &dsm__queue_claim(call->space, claim)->state, state);
     DSM_CRASH_POINT("sync.queue.completed");
+    if (is_reservation(state)) return count_reservation(call, sync, state, 1);
     DSM_TRY(dsm__queue_again_add(call, sync, claim));
     return add(call, sync, DSM__QUEUE_AGAIN, 1);
   }
-  DSM_TRY(free_claim(call, sync, claim, state));
+  DSM_TRY(free_claim(call, sync, claim, receipt));
   DSM_CRASH_POINT("sync.queue.completed");
   DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, -1));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
   return taken ? DSM_OK : none_taken(call, sync);
 }
 
+dsm_status dsm__queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
+                              uint32_t length, dsm_sync_item *out) {
+  dsm_space *space = call->space;
+  uint64_t state, next;
+  DSM_TRY(next_free(call, sync, &out->claim));
+  dsm_sync_claim_shm *claim = dsm__queue_claim(space, out->claim);
+  DSM_TRY(dsm__queue_read(call, sync, &claim->state, &state));
+  DSM_TRY(dsm__queue_read(call, sync, &claim->position, &next));
+  dsm__queue_slot_write(space, sync, dsm__queue_claim_slot(space, out->claim), 0,
+                        DSM_SYNC_REFERENCE, bytes, length, false);
+  dsm_sync_set(space, &claim->position, 0);
+  dsm_sync_set(space, &claim->times, 0);
+  memcpy(out->bytes, bytes, length);
+  out->length = length;
+  out->codec = DSM_SYNC_REFERENCE;
+  out->receipt = taken_state(space, state) | DSM__CLAIM_RESERVED;
+  DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, 1));
+  DSM_CRASH_POINT("sync.queue.reserving");
+  dsm_sync_set(space, &claim->state, out->receipt);
+  DSM_CRASH_POINT("sync.queue.reserved");
+  dsm_sync_set(space, &sync->record->words[DSM__QUEUE_FREE], next);
+  return count_reservation(call, sync, out->receipt, 1);
+}
+
+dsm_status dsm__queue_begin_put(dsm_call *call, const dsm_sync *sync,
+                                const dsm_sync_item *reservation, uint64_t tail) {
+  DSM_TRY(check_receipt(call, sync, reservation->claim, reservation->receipt));
+  dsm_sync_claim_shm *claim = dsm__queue_claim(call->space, reservation->claim);
+  dsm_sync_set(call->space, &claim->child, tail);
+  dsm_sync_set(call->space, &claim->times, 1);
+  return DSM_OK;
+}
+
+/* A corrupt claim is reported once, as a corrupt item is. */
+dsm_status dsm__queue_find_abandoned(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+  uint64_t abandoned, position;
+  out->is_dropped = false;
+  out->claim = 0;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_ABANDONED, &abandoned));
+  if (DSM_LIKELY(abandoned == 0)) return DSM_OK;
+  do {
+    DSM_TRY(dsm__queue_claim_next(call, sync, &out->claim));
+    if (out->claim == 0) return dsm__queue_count_claims(call, sync); /* the count was wrong */
+    DSM_TRY(dsm__queue_read(call, sync, &dsm__queue_claim(call->space, out->claim)->state,
+                            &out->receipt));
+  } while (!is_abandoned(out->receipt));
+  DSM_TRY(
+      dsm__queue_read(call, sync, &dsm__queue_claim(call->space, out->claim)->position, &position));
+  dsm_status status = dsm__queue_slot_read(
+      call, sync, dsm__queue_claim_slot(call->space, out->claim), position, out);
+  if (status != DSM_OK) DSM_TRY(dsm__queue_complete(call, sync, out->claim, out->receipt, true));
+  out->is_dropped = out->more = true;
+  return status;
+}
+
 static dsm_status complete(dsm_call *call, const dsm_sync *sync, uint32_t claim, uint64_t receipt,
                            bool done) {
+  bool is_shut_down = false;
   dsm_sync_await_pause(call->space, sync);
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = complete_locked(call, sync, claim, receipt, done);
+  dsm_status status = dsm_sync_queue_is_shut_down(call, sync, &is_shut_down);
+  if (status == DSM_OK) status = dsm__queue_complete(call, sync, claim, receipt, done);
   dsm_lock_drop(&sync->record->lock);
   if (status != DSM_OK) return status;
-  if (done)
-    dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE); /* threads waiting for all items to be done */
-  else
-    dsm_sync_wake(sync, 0, 1);
+  if (is_shut_down || !done) dsm_sync_wake(sync, 0, is_shut_down ? DSM_SYNC_EVERYONE : 1);
+  /* There is space again, or all items may be done. */
+  if (is_shut_down || is_reservation(receipt) || (done && dsm__queue_acknowledges(sync)))
+    dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE);
   return DSM_OK;
 }
 
@@ -233,7 +347,7 @@ dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t
 }
 
 static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) {
-  return (state & STATE_MASK) == DSM__CLAIM_TAKEN &&
+  return ((state & STATE_MASK) == DSM__CLAIM_TAKEN || is_reservation(state)) &&
          (state >> PARTICIPANT_SHIFT & DSM_SYNC_SLOT_MASK) == participant + 1 &&
          dsm_sync_up_to((uint32_t)(state >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
 }
@@ -264,7 +378,8 @@ static dsm_status reap_locked(dsm_call *call, const dsm_sync *sync, uint32_t par
     dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
     DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
     if (!is_dead(state, participant, incarnation)) continue;
-    dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_REQUEUED));
+    /* Without acknowledgement the item is lost, because later ones may have left meanwhile. */
+    dsm_sync_set(call->space, &at->state, released_state(state, dsm__queue_acknowledges(sync)));
     DSM_CRASH_POINT("sync.queue.reaped");
     *changed = true;
   }
@@ -274,16 +389,13 @@ static dsm_status reap_locked(dsm_call *call, const dsm_sync *sync, uint32_t par
 dsm_status dsm__sync_queue_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                                 uint32_t incarnation, bool killed, bool *changed) {
   (void)killed;
-  uint64_t taken = 0;
-  if (dsm__queue_acknowledges(sync))
-    DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
+  uint64_t taken;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
   if (dsm_load_relaxed_u32(&sync->record->lock.owner) != participant + 1 &&
       (taken == 0 || !may_have(call, sync, participant, incarnation)))
     return DSM_OK;
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = dsm__queue_acknowledges(sync)
-                          ? reap_locked(call, sync, participant, incarnation, changed)
-                          : DSM_OK;
+  dsm_status status = reap_locked(call, sync, participant, incarnation, changed);
   dsm_lock_drop(&sync->record->lock);
   return status;
 }

@@ -6,6 +6,7 @@
 #include "sync.h"
 #include "sync_kind.h"
 #include "sync_lock.h"
+#include "sync_semaphore.h"
 
 /* Each live process costs system calls, and every waiter pays them. A waiter in a large cluster
  * therefore checks only one group of slots per call. */
@@ -55,14 +56,16 @@ dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t inca
   return worst;
 }
 
-void dsm_sync_leave_barriers(dsm_call *call) {
+void dsm_sync_announce_exit(dsm_call *call) {
   uint32_t count, self = call->space->participant;
   uint32_t incarnation =
       dsm_load_relaxed_u32(&dsm_space_participant(call->space, self)->incarnation);
   if (dsm_sync_count(call, &count) != DSM_OK) return;
   for (uint32_t index = 0; index < count; index++) {
     dsm_sync sync;
-    if (dsm_sync_at(call, index, &sync) == DSM_OK && sync.kind == DSM_SYNC_BARRIER)
+    if (dsm_sync_at(call, index, &sync) != DSM_OK) continue;
+    if (sync.kind == DSM_SYNC_BARRIER ||
+        (sync.kind == DSM_SYNC_SEMAPHORE && !sync.settings[DSM_SYNC_SEMAPHORE_BOUNDED]))
       dsm_sync_reap(call, &sync, self, incarnation, false);
   }
 }

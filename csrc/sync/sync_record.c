@@ -15,7 +15,7 @@
 #include "sync_semaphore.h"
 
 #define CHECK_SEED 0x53594E43ull
-#define CHECKED_BYTES (DSM_SYNC_LIMIT_OFFSET - offsetof(dsm_sync_shm, kind))
+#define CHECKED_BYTES (offsetof(dsm_sync_shm, rare_words) - offsetof(dsm_sync_shm, kind))
 #define BACKED_BYTES 16384ull /* records are backed in chunks of this size */
 #define OPENER_BITS 44
 #define BORROW_TRIES 8
@@ -225,7 +225,8 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
   case DSM_SYNC_QUEUE: {
     uint64_t head = dsm_sync_get(space, &words[DSM__QUEUE_HEAD], &ok);
     return !ok || !word_equals(space, &sync->record->far_words[DSM__QUEUE_TAIL], head) ||
-           !word_equals(space, &words[DSM__QUEUE_TAKEN], 0);
+           !word_equals(space, &words[DSM__QUEUE_TAKEN], 0) ||
+           !word_equals(space, &sync->record->rare_words[DSM__QUEUE_SHUTDOWN], 0);
   }
   case DSM_SYNC_CHANNEL:
     return dsm__sync_channel_keeps(space, sync->record);

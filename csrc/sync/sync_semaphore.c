@@ -6,11 +6,12 @@
 #include "sync_kind.h"
 #include "sync_limit.h"
 
-#define ADDED 0 /* words of the record */
+#define BALANCE 0 /* words of the record; signals 1 | balance 43, in two's complement */
 #define AVAILABLE 1
 #define EXCESS 2
 #define COUNT_BITS 24 /* a cell: incarnation 20 | count 24 */
 #define COUNT_MASK ((1ull << COUNT_BITS) - 1)
+#define SIGNALS (1ull << 43)
 
 static dsm_atomic_u64 *cell_of(const dsm_sync *sync, uint32_t participant) {
   return (dsm_atomic_u64 *)(void *)sync->heap + participant;
@@ -18,7 +19,7 @@ static dsm_atomic_u64 *cell_of(const dsm_sync *sync, uint32_t participant) {
 
 void dsm__sync_semaphore_init(const dsm_space *space, const dsm_sync *sync) {
   uint64_t value = sync->settings[DSM_SYNC_SEMAPHORE_VALUE];
-  dsm_sync_set(space, &sync->record->words[ADDED], 0);
+  dsm_sync_set(space, &sync->record->words[BALANCE], 0);
   dsm_sync_set(space, &sync->record->words[EXCESS], 0);
   dsm_sync_set(space, &sync->record->words[AVAILABLE], value);
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) dsm_sync_set(space, cell_of(sync, i), 0);
@@ -30,25 +31,71 @@ static dsm_status read_cell(dsm_call *call, const dsm_sync *sync, uint32_t parti
                        "a process's permit count is corrupt", cell);
 }
 
-static dsm_status read_total(dsm_call *call, const dsm_sync *sync, uint64_t *limit,
-                             uint64_t *total) {
-  DSM_TRY(dsm_sync_limit(call, sync, limit));
-  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[ADDED], "the semaphore's total is corrupt",
-                        total));
-  *total += *limit;
+typedef struct semaphore_total {
+  int64_t limit, balance;
+  bool signals;
+} semaphore_total;
+
+static dsm_status read_total(dsm_call *call, const dsm_sync *sync, semaphore_total *out) {
+  uint64_t limit, word;
+  DSM_TRY(dsm_sync_limit(call, sync, &limit));
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[BALANCE],
+                        "the semaphore's total is corrupt", &word));
+  uint64_t sign = SIGNALS >> 1;
+  out->limit = (int64_t)limit;
+  out->balance = (int64_t)(word & (sign - 1)) - (int64_t)(word & sign);
+  out->signals = word & SIGNALS;
+  return DSM_OK;
+}
+
+static void store_balance(dsm_call *call, const dsm_sync *sync, bool signals, int64_t balance) {
+  dsm_sync_set(call->space, &sync->record->words[BALANCE],
+               (signals ? SIGNALS : 0) | ((uint64_t)balance & (SIGNALS - 1)));
+}
+
+/* The *surplus* is available - excess. */
+static dsm_status read_surplus(dsm_call *call, const dsm_sync *sync, int64_t *surplus) {
+  uint64_t available, excess;
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[AVAILABLE],
+                        "the count of available permits is corrupt", &available));
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[EXCESS],
+                        "the count of excess permits is corrupt", &excess));
+  *surplus = (int64_t)available - (int64_t)excess;
+  return DSM_OK;
+}
+
+static void store_surplus(dsm_call *call, const dsm_sync *sync, int64_t surplus) {
+  dsm_sync_set(call->space, &sync->record->words[EXCESS], surplus < 0 ? (uint64_t)-surplus : 0);
+  dsm_sync_set(call->space, &sync->record->words[AVAILABLE], surplus > 0 ? (uint64_t)surplus : 0);
+}
+
+static dsm_status compute_surplus(dsm_call *call, const dsm_sync *sync, int64_t *surplus) {
+  semaphore_total total;
+  uint64_t cell;
+  DSM_TRY(read_total(call, sync, &total));
+  *surplus = total.limit + total.balance;
+  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX && !total.signals; i++) {
+    DSM_TRY(read_cell(call, sync, i, &cell));
+    *surplus -= (int64_t)(cell & COUNT_MASK);
+  }
   return DSM_OK;
 }
 
 dsm_status dsm__sync_semaphore_repair(dsm_call *call, const dsm_sync *sync) {
-  uint64_t limit, total, held = 0, cell;
-  DSM_TRY(read_total(call, sync, &limit, &total));
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
-    DSM_TRY(read_cell(call, sync, i, &cell));
-    held += cell & COUNT_MASK;
-  }
-  dsm_sync_set(call->space, &sync->record->words[AVAILABLE], held < total ? total - held : 0);
-  dsm_sync_set(call->space, &sync->record->words[EXCESS], held > total ? held - total : 0);
+  int64_t surplus;
+  DSM_TRY(compute_surplus(call, sync, &surplus));
+  store_surplus(call, sync, surplus);
   return DSM_OK;
+}
+
+dsm_status dsm__sync_semaphore_check(dsm_call *call, const dsm_sync *sync) {
+  int64_t stored, computed;
+  DSM_TRY(read_surplus(call, sync, &stored));
+  DSM_TRY(compute_surplus(call, sync, &computed));
+  return stored == computed
+             ? DSM_OK
+             : dsm_sync_fail_corrupt(call, sync,
+                                     "the held and available permits do not add up to the total");
 }
 
 /* Reads this process's cell. Permits left by an earlier process in the slot are returned first. */
@@ -65,12 +112,17 @@ static dsm_status own_cell(dsm_call *call, const dsm_sync *sync, uint64_t *cell)
 
 static dsm_status try_locked(dsm_call *call, const dsm_sync *sync, uint32_t *left) {
   uint64_t cell, available;
+  semaphore_total total;
   dsm_space *space = call->space;
   DSM_TRY(own_cell(call, sync, &cell));
+  DSM_TRY(read_total(call, sync, &total));
   DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[AVAILABLE],
                         "the count of available permits is corrupt", &available));
   if (available == 0) return DSM_RETRY;
-  dsm_sync_set(space, cell_of(sync, space->participant), cell + 1);
+  if (total.signals)
+    store_balance(call, sync, true, total.balance - 1);
+  else
+    dsm_sync_set(space, cell_of(sync, space->participant), cell + 1);
   DSM_CRASH_POINT("sync.semaphore.held");
   dsm_sync_set(space, &sync->record->words[AVAILABLE], available - 1);
   *left = (uint32_t)available - 1;
@@ -84,33 +136,28 @@ dsm_status dsm_sync_semaphore_try(dsm_call *call, const dsm_sync *sync, uint32_t
   return status;
 }
 
-/* Stores the added permits first. After a kill in between, reaping returns those still held. */
 static dsm_status release_locked(dsm_call *call, const dsm_sync *sync, uint32_t permits) {
-  uint64_t cell, limit, total, available, excess;
-  dsm_space *space = call->space;
-  dsm_sync_shm *record = sync->record;
+  uint64_t cell;
+  int64_t surplus;
+  semaphore_total total;
   DSM_TRY(own_cell(call, sync, &cell));
-  DSM_TRY(read_total(call, sync, &limit, &total));
-  uint64_t held = cell & COUNT_MASK, returned = permits < held ? permits : held;
-  uint64_t added = permits - returned;
-  if (added && sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED])
+  DSM_TRY(read_total(call, sync, &total));
+  DSM_TRY(read_surplus(call, sync, &surplus));
+  uint64_t held = cell & COUNT_MASK;
+  if (!total.signals && permits <= held) {
+    dsm_sync_set(call->space, cell_of(sync, call->space->participant), cell - permits);
+  } else if (sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED]) {
     return dsm_fail(call, DSM_USAGE,
                     "released too many times: cannot release {left} permits, because this process "
                     "holds {right}",
                     -1, -1, permits, held);
-  if (total + added > DSM_SYNC_PERMITS_MAX)
-    return dsm_fail(call, DSM_OVERFLOW, "permits", -1, -1, total, added);
-  if (added) dsm_sync_set(space, &record->words[ADDED], total - limit + added);
-  DSM_CRASH_POINT("sync.semaphore.added");
-  if (returned) dsm_sync_set(space, cell_of(sync, space->participant), cell - returned);
+  } else if (surplus + permits > DSM_SYNC_PERMITS_MAX) {
+    return dsm_fail(call, DSM_OVERFLOW, "permits", -1, -1, (uint64_t)surplus, permits);
+  } else {
+    store_balance(call, sync, true, surplus + permits - total.limit);
+  }
   DSM_CRASH_POINT("sync.semaphore.returned");
-  DSM_TRY(dsm_sync_read(call, sync, &record->words[AVAILABLE],
-                        "the count of available permits is corrupt", &available));
-  DSM_TRY(dsm_sync_read(call, sync, &record->words[EXCESS],
-                        "the count of excess permits is corrupt", &excess));
-  uint64_t retired = permits < excess ? permits : excess;
-  if (retired) dsm_sync_set(space, &record->words[EXCESS], excess - retired);
-  dsm_sync_set(space, &record->words[AVAILABLE], available + permits - retired);
+  store_surplus(call, sync, surplus + permits);
   return DSM_OK;
 }
 
@@ -135,22 +182,31 @@ static bool dead_cell(uint64_t cell, uint32_t incarnation) {
          dsm_sync_up_to((uint32_t)(cell >> COUNT_BITS), incarnation, DSM_SYNC_INCARNATION_BITS);
 }
 
+/* The holding is cleared first, so a process that is killed while it exits returns its permits. */
+static dsm_status reap_locked(dsm_call *call, const dsm_sync *sync, uint32_t participant,
+                              uint32_t incarnation, bool killed, bool *changed) {
+  uint64_t cell;
+  semaphore_total total;
+  DSM_TRY(read_cell(call, sync, participant, &cell));
+  if (!dead_cell(cell, incarnation)) return DSM_OK;
+  DSM_TRY(read_total(call, sync, &total));
+  dsm_sync_set(call->space, cell_of(sync, participant), cell & ~COUNT_MASK);
+  DSM_CRASH_POINT("sync.semaphore.reaped");
+  if (!killed && !total.signals && !sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED])
+    store_balance(call, sync, false, total.balance - (int64_t)(cell & COUNT_MASK));
+  *changed = true;
+  return dsm__sync_semaphore_repair(call, sync);
+}
+
 dsm_status dsm__sync_semaphore_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                                     uint32_t incarnation, bool killed, bool *changed) {
-  (void)killed;
   uint64_t cell;
   /* No lock is needed, because a dead process's cell gains no permits. */
   DSM_TRY(read_cell(call, sync, participant, &cell));
   bool inherited = dsm_load_relaxed_u32(&sync->record->lock.owner) == participant + 1;
   if (!dead_cell(cell, incarnation) && !inherited) return DSM_OK;
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = read_cell(call, sync, participant, &cell);
-  if (status == DSM_OK && dead_cell(cell, incarnation)) {
-    dsm_sync_set(call->space, cell_of(sync, participant), cell & ~COUNT_MASK);
-    DSM_CRASH_POINT("sync.semaphore.reaped");
-    status = dsm__sync_semaphore_repair(call, sync);
-    *changed = true;
-  }
+  dsm_status status = reap_locked(call, sync, participant, incarnation, killed, changed);
   dsm_lock_drop(&sync->record->lock);
   return status;
 }

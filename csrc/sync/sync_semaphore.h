@@ -1,10 +1,14 @@
-/* A semaphore whose permits are returned when the process that holds them dies.
+/* A semaphore that returns the permits of a killed process, as long as its permits have holders.
  *
- *   I  the total is the limit (sync_limit.h) plus the permits that releases have added
+ *   I  the total is the limit (sync_limit.h) plus the balance, which may be negative
  *   I  available - excess = total - the sum of all holdings. These two are derived, and at most one
  *      is not 0. There is an excess only after the limit was lowered below the permits in use
- *   I  acquiring or returning permits changes one holding, and adding permits changes one word
- *   I  a release first returns the process's own permits. Any excess is added to the total
+ *   I  acquiring or returning permits changes one holding
+ *   I  the first release beyond a holding shows that the semaphore *signals*. One store records
+ *      that and moves all holdings into the balance. From then on the holdings are ignored, and
+ *      each call changes only the balance, which stays as small as the available permits
+ *   I  a normal exit consumes the holding, which lowers the balance
+ *   I  a bounded semaphore never signals, and any exit returns the holding
  */
 #ifndef DSM_SYNC_SYNC_SEMAPHORE_H
 #define DSM_SYNC_SYNC_SEMAPHORE_H

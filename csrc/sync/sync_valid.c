@@ -7,7 +7,6 @@
 #include "sync_limit.h"
 #include "sync_queue_chain.h"
 
-#define SEMAPHORE_COUNT_MASK ((1ull << 24) - 1)
 #define ITEMS_AT_ONCE 4096u /* items per hold of the lock: a few hundred microseconds */
 #define OTHERS_TURN_US 50u  /* pause between holds, for waiting threads */
 
@@ -29,21 +28,6 @@ static dsm_status verify(dsm_call *call, const dsm_sync *sync, const dsm_atomic_
   bool ok = true;
   for (uint32_t i = 0; i < count && ok; i++) dsm_sync_get(call->space, &words[i], &ok);
   return ok ? DSM_OK : dsm_sync_fail_corrupt(call, sync, what);
-}
-
-static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
-  bool ok;
-  const dsm_atomic_u64 *cells = (const dsm_atomic_u64 *)(void *)sync->heap;
-  uint64_t total = dsm_sync_get(call->space, &sync->record->words[0], &ok), held = 0;
-  total += dsm_sync_get(call->space, dsm_sync_limit_word(sync->record), &ok);
-  total += dsm_sync_get(call->space, &sync->record->words[2], &ok); /* the excess */
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++)
-    held += dsm_sync_get(call->space, &cells[i], &ok) & SEMAPHORE_COUNT_MASK;
-  uint64_t available = dsm_sync_get(call->space, &sync->record->words[1], &ok);
-  return held + available == total
-             ? DSM_OK
-             : dsm_sync_fail_corrupt(call, sync,
-                                     "the held and available permits do not add up to the total");
 }
 
 static dsm_status check_claims(dsm_call *call, const dsm_sync *sync) {
@@ -87,20 +71,23 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
     DSM_TRY(dsm__queue_slot_read(call, sync, slot, at->next, &item));
     at->next = (at->next + 1) & DSM_SEAL_VALUE_MASK;
   }
-  return dsm__queue_acknowledges(sync) ? check_claims(call, sync) : DSM_OK;
+  return check_claims(call, sync);
 }
 
 static dsm_status verify_locked(dsm_call *call, const dsm_sync *sync, progress *at) {
   const dsm_sync_shm *record = sync->record;
   uint32_t heap_words = sealed[sync->kind].heap_words;
   DSM_TRY(verify(call, sync, dsm_sync_limit_word(sync->record), 1, "the limit is corrupt"));
+  DSM_TRY(verify(call, sync, record->rare_words,
+                 sizeof record->rare_words / sizeof *record->rare_words,
+                 "a state word is corrupt"));
   DSM_TRY(verify(call, sync, record->words, sealed[sync->kind].words, "a state word is corrupt"));
   DSM_TRY(verify(call, sync, record->far_words, sealed[sync->kind].far_words,
                  "a secondary state word is corrupt"));
   if (heap_words)
     DSM_TRY(verify(call, sync, (const dsm_atomic_u64 *)(void *)sync->heap, heap_words,
                    "the per-process state is corrupt"));
-  if (sync->kind == DSM_SYNC_SEMAPHORE) return permits_add_up(call, sync);
+  if (sync->kind == DSM_SYNC_SEMAPHORE) return dsm__sync_semaphore_check(call, sync);
   return sync->kind == DSM_SYNC_QUEUE ? items_hold(call, sync, at) : DSM_OK;
 }
 

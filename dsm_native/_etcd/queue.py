@@ -136,6 +136,13 @@ class EtcdQueue(Generic[Item]):
         with self._application._fences.get().share_with_calls():
             self._check_put(await watcher.wait_async(QueueState.has_space, attempt, deadline))
 
+    def shutdown(self, immediate: bool = False) -> None:
+        """Raise `UsageError`, because only the queues of one machine can be shut down."""
+        raise UsageError(
+            f"cannot shut down queue {self.name!r}: a queue in etcd has no shutdown; put one end "
+            "marker for each consumer instead"
+        )
+
     # ---- taking --------------------------------------------------------------------------------
 
     def _try_receive(self) -> tuple[Claim, Item] | QueueState:

@@ -181,7 +181,7 @@ class Manager(metaclass=_WithoutCluster):
         return self._cluster.lock(new_name(), reentrant=True)
 
     def Semaphore(self, value: Count = 1) -> locks.Semaphore:
-        """Create a semaphore. The permits of a dead process are released.
+        """Create a semaphore. It treats the permits of an ended process as `Semaphore` does.
 
         Args:
             value: The initial number of permits.

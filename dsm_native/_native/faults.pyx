@@ -17,6 +17,9 @@ import os
 
 from dsm_native import exceptions
 
+cdef extern from "base/status.h":
+    const dsm_status DSM_SHUT_DOWN
+
 cdef extern from "os/os_failure.h" nogil:
     const char *dsm_os_failed_call(int *number) noexcept
 
@@ -209,6 +212,11 @@ cdef object state_error(dsm_status status, const dsm_fault *fault, object subjec
         return exceptions.BrokenBarrierError(
             f"barrier {subject!r} is broken: a party died, timed out or aborted it; call reset() "
             "to use it again"
+        )
+    if status == DSM_SHUT_DOWN:
+        return exceptions.QueueShutDownError(
+            f"cannot {fault.what.decode()} queue {subject!r}: it was shut down; delete() it to use "
+            "its name again"
         )
     if status == DSM_OS:
         return system_error(fault, subject, number)

@@ -83,6 +83,25 @@ static void verify_released_more(sync_world *world, fixture *by, const char *las
   must(permits == (before ? 2 : 4), "the addition happened as a whole or not at all");
 }
 
+static void prepare_signaling(sync_world *world) {
+  sync_scenario_run_as(world->victim_pid);
+  act_acquire(world);
+  act_release_more(world);
+}
+
+static void verify_signal_consumed(sync_world *world, fixture *by, const char *last) {
+  must(drain(world, by) == (is(last, "lock.taken") ? 4 : 3), "a consumed signal never returns");
+}
+
+static void act_exit_normally(sync_world *world) {
+  dsm_sync_announce_exit(&world->victim.call);
+}
+
+static void verify_exited(sync_world *world, fixture *by, const char *last) {
+  bool before = is(last, "lock.taken") || is(last, "sync.semaphore.reaped");
+  must(drain(world, by) == (before ? 2 : 1), "the permit is consumed, unless the kill came first");
+}
+
 static void act_lower_limit(sync_world *world) {
   uint64_t previous;
   act_acquire(world);
@@ -314,7 +333,9 @@ static uint32_t take_all(sync_world *world, fixture *by, uint32_t first, uint32_
     must(status == DSM_OK && item.length == 40, "an item is whole");
     for (uint32_t i = 0; i < 40; i++) must(item.bytes[i] == first, "items come in order");
     if (*times == 0) *times = item.times;
-    if (!acknowledges) continue;
+    must(!item.is_dropped, "an item is delivered");
+    must((item.claim != 0) == (acknowledges || item.codec == DSM_SYNC_REFERENCE), "claimed");
+    if (!item.claim) continue;
     must(acknowledge(world, by, &item) == DSM_OK, "acknowledged");
     must(acknowledge(world, by, &item) == DSM_NOT_OWNER, "once");
   }
@@ -322,6 +343,7 @@ static uint32_t take_all(sync_world *world, fixture *by, uint32_t first, uint32_
   must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK && counts.waiting == 0,
        "the queue is empty");
   if (acknowledges) must(counts.unfinished == 0, "and nothing is open");
+  must(counts.claimed == 0, "no claim is left");
   for (uint32_t i = 0; i < 4; i++) must(put(world, by, 0) == DSM_OK, "all its room can be used");
   must(put(world, by, 0) == DSM_RETRY, "and no more");
   return first;
@@ -431,6 +453,129 @@ static void verify_open_claims(sync_world *world, fixture *by, const char *last)
   verify_all_there(world, by, last);
 }
 
+/* ---- references, which are items of 40 bytes here */
+
+static dsm_status reserve(sync_world *world, fixture *by, uint8_t number, dsm_sync_item *out) {
+  uint8_t bytes[40];
+  memset(bytes, number, sizeof bytes);
+  return dsm_sync_queue_reserve(&by->call, &world->sync, bytes, sizeof bytes, out);
+}
+
+static void put_reference(sync_world *world, fixture *by, uint8_t number) {
+  dsm_sync_item reservation;
+  must(reserve(world, by, number, &reservation) == DSM_OK && !reservation.is_dropped, "reserved");
+  must(dsm_sync_queue_put_reserved(&by->call, &world->sync, &reservation) == DSM_OK, "put");
+}
+
+static void act_reserve(sync_world *world) {
+  must(reserve(world, &world->victim, SCENARIO_ITEMS, &world->open_items[0]) == DSM_OK, "reserved");
+}
+
+static void prepare_reservation(sync_world *world) {
+  prepare_full_block(world);
+  sync_scenario_run_as(world->victim_pid);
+  act_reserve(world);
+  sync_scenario_run_as(world->owner_pid);
+  must(put(world, &world->owner, 0) == DSM_RETRY, "a reservation counts toward the bound");
+}
+
+static void act_put_reserved(sync_world *world) {
+  must(dsm_sync_queue_put_reserved(&world->victim.call, &world->sync, &world->open_items[0]) ==
+           DSM_OK,
+       "put");
+}
+
+/* The fourth item is delivered if `is_put`, and is returned for deletion if `is_abandoned`. */
+static void expect_reference(sync_world *world, fixture *by, bool is_put, bool is_abandoned) {
+  dsm_sync_item item;
+  dsm_sync_queue_counts counts;
+  uint32_t times;
+  if (is_abandoned) {
+    must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK, "counted");
+    must(counts.waiting == SCENARIO_ITEMS && counts.reserved == 0, "its space is free again");
+    must(reserve(world, by, 0, &item) == DSM_OK && item.is_dropped, "a producer finds it");
+    must(dsm_sync_queue_get(&by->call, &world->sync, &item) == DSM_OK && item.is_dropped,
+         "a consumer finds it too");
+    must(item.length == 40 && item.bytes[39] == SCENARIO_ITEMS, "it names the object");
+    must(acknowledge(world, by, &item) == DSM_OK, "acknowledged");
+  }
+  must(take_all(world, by, 0, &times) == SCENARIO_ITEMS + is_put, "it is delivered if it was put");
+}
+
+static void verify_reserved(sync_world *world, fixture *by, const char *last) {
+  expect_reference(world, by, false,
+                   !last || is(last, "sync.queue.reserved") || is(last, "lock.drop"));
+}
+
+static void verify_reserved_put(sync_world *world, fixture *by, const char *last) {
+  bool is_put = !last || is(last, "sync.queue.committed") || is(last, "sync.queue.freed") ||
+                is(last, "sync.queue.completed") || is(last, "lock.drop");
+  expect_reference(world, by, is_put, !is_put);
+}
+
+static void prepare_references(sync_world *world) {
+  sync_scenario_run_as(world->owner_pid);
+  for (uint8_t i = 0; i < SCENARIO_ITEMS; i++) put_reference(world, &world->owner, i);
+}
+
+/* The victim's item waits, or its object is left to the survivor, or it was finished. */
+static void verify_reference_got(sync_world *world, fixture *by, const char *last) {
+  dsm_sync_item item;
+  dsm_sync_queue_counts counts;
+  uint32_t times;
+  must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK, "counted");
+  bool is_taken = counts.waiting < SCENARIO_ITEMS;
+  if (is(last, "sync.queue.taken")) must(is_taken && counts.claimed == 1, "its claim stays");
+  if (is(last, "sync.queue.marked")) must(!is_taken && counts.claimed == 0, "it was not taken");
+  if (counts.claimed) {
+    must(dsm_sync_queue_get(&by->call, &world->sync, &item) == DSM_OK && item.is_dropped, "found");
+    must(is_taken && item.length == 40 && item.bytes[0] == 0, "it names the object");
+    must(acknowledge(world, by, &item) == DSM_OK, "acknowledged");
+  }
+  must(take_all(world, by, is_taken, &times) == SCENARIO_ITEMS, "no other item is lost");
+}
+
+/* ---- shutdown */
+
+static void act_shut_down(sync_world *world) {
+  must(dsm_sync_queue_shut_down(&world->victim.call, &world->sync, false) == DSM_OK, "shut down");
+}
+
+static void act_shut_down_immediately(sync_world *world) {
+  must(dsm_sync_queue_shut_down(&world->victim.call, &world->sync, true) == DSM_OK, "shut down");
+}
+
+static void expect_shutdown(sync_world *world, fixture *by, const char *last, bool immediate) {
+  dsm_sync_item item;
+  dsm_sync_queue_counts counts;
+  if (is(last, "lock.taken")) {
+    verify_all_there(world, by, last);
+    return;
+  }
+  must(put(world, by, 0) == DSM_SHUT_DOWN, "a put is refused");
+  must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK, "counted");
+  must(counts.waiting == (immediate ? 0 : SCENARIO_ITEMS) && counts.unfinished == counts.waiting,
+       "all items are dropped, or none");
+  for (uint8_t i = 0; i < SCENARIO_ITEMS; i++) {
+    must(dsm_sync_queue_get(&by->call, &world->sync, &item) == DSM_OK && item.bytes[0] == i, "got");
+    must(item.is_dropped == immediate, "a dropped item is marked");
+    if (!item.claim) continue;
+    dsm_sync_item none;
+    if (i + 1 == SCENARIO_ITEMS && !immediate)
+      must(dsm_sync_queue_get(&by->call, &world->sync, &none) == DSM_RETRY, "it may still return");
+    must(acknowledge(world, by, &item) == DSM_OK, "acknowledged");
+  }
+  must(dsm_sync_queue_get(&by->call, &world->sync, &item) == DSM_SHUT_DOWN, "no item follows");
+}
+
+static void verify_shut_down(sync_world *world, fixture *by, const char *last) {
+  expect_shutdown(world, by, last, false);
+}
+
+static void verify_dropped(sync_world *world, fixture *by, const char *last) {
+  expect_shutdown(world, by, last, true);
+}
+
 #define SCENARIO(name, kind, a, b, prepare, act, verify_outcome)                                   \
   { name, DSM_SYNC_##kind, {a, b}, prepare, act, verify_outcome }
 
@@ -441,6 +586,9 @@ const sync_scenario sync_scenarios[] = {
     SCENARIO("permits are added", SEMAPHORE, 2, 0, act_acquire, act_release_more,
              verify_released_more),
     SCENARIO("limit is lowered", SEMAPHORE, 2, 0, act_acquire, act_lower_limit, verify_lowered),
+    SCENARIO("signal is consumed", SEMAPHORE, 2, 0, prepare_signaling, act_acquire,
+             verify_signal_consumed),
+    SCENARIO("holder exits", SEMAPHORE, 2, 0, act_acquire, act_exit_normally, verify_exited),
     SCENARIO("last party arrives", BARRIER, 2, 0, prepare_first_arrives, act_arrive, verify_passed),
     SCENARIO("last party acts", BARRIER, 2, 0, prepare_first_arrives, act_begin, verify_not_passed),
     SCENARIO("its action is done", BARRIER, 2, 0, prepare_first_arrives, act_begin_and_pass,
@@ -468,6 +616,19 @@ const sync_scenario sync_scenarios[] = {
              verify_open_claims),
     SCENARIO("item is given back", QUEUE, 4, 1, prepare_items, act_get_and_give_back,
              verify_all_there),
+    SCENARIO("space is reserved", QUEUE, 4, 0, prepare_full_block, act_reserve, verify_reserved),
+    SCENARIO("reference is put", QUEUE, 4, 0, prepare_reservation, act_put_reserved,
+             verify_reserved_put),
+    SCENARIO("reference is put, acknowledged queue", QUEUE, 4, 1, prepare_reservation,
+             act_put_reserved, verify_reserved_put),
+    SCENARIO("reference is got", QUEUE, 4, 0, prepare_references, act_get, verify_reference_got),
+    SCENARIO("reference is consumed", QUEUE, 4, 0, prepare_references, act_get_and_acknowledge,
+             verify_reference_got),
+    SCENARIO("queue is shut down", QUEUE, 4, 1, prepare_items, act_shut_down, verify_shut_down),
+    SCENARIO("items are dropped", QUEUE, 4, 0, prepare_items, act_shut_down_immediately,
+             verify_dropped),
+    SCENARIO("items are dropped, acknowledged queue", QUEUE, 4, 1, prepare_items,
+             act_shut_down_immediately, verify_dropped),
 };
 const unsigned sync_scenario_count = sizeof sync_scenarios / sizeof *sync_scenarios;
 

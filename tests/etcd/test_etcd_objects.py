@@ -56,9 +56,12 @@ def test_shared_methods_have_the_same_signature(local, remote):
 
 
 def test_counters_and_queues_lack_no_member(both):
+    only_local = {"is_shutdown", "replication_factor"}
     for kind in ("counter", "queue"):
         local, remote = (getattr(shop, kind)("members") for shop in both.values())
-        assert list_public(remote) == list_public(local)
+        assert set(list_public(remote)) == set(list_public(local)) - only_local
+    with pytest.raises(dsm.UsageError, match="has no shutdown"):
+        remote.shutdown()
 
 
 def test_other_members_of_a_cluster_name_an_alternative(both):

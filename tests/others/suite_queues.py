@@ -18,10 +18,15 @@ class QueueTest(test_queue.BaseQueueTestMixin, unittest.TestCase):
         super().setUp()
 
 
-if not hasattr(dsm.Queue, "shutdown"):  # new in Python 3.13; tried, their threads would never end
-    for name in dir(QueueTest):
-        if name.startswith("test_shutdown"):
-            setattr(QueueTest, name, None)
+class ManagerQueueTest(QueueTest):
+    def setUp(self):
+        super().setUp()
+        self.type2test = self.enterContext(dsm.mp.Manager()).Queue
+
+
+for name in dir(QueueTest):  # the manager's queue differs only in its waits
+    if name.startswith("test_") and not name.startswith("test_shutdown"):
+        setattr(ManagerQueueTest, name, None)
 
 
 class SimpleQueueTest(test_queue.BaseSimpleQueueTest, unittest.TestCase):

@@ -78,7 +78,7 @@ class _Item(list[Ticket]):
 class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[misc]
     """A `queue.Queue` that processes share."""
 
-    _checked = "_counts task_done join put_async get_async join_async"
+    _checked = "_counts _count_claims task_done join shutdown put_async get_async join_async"
 
     @staticmethod
     def _free(owner: Owner, name: str) -> None:
@@ -89,6 +89,8 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
         owner = tickets.owner = self._owner
         owner.check()
         try:
+            if not block:
+                self._check_space()
             entry = pack(item, tickets)
             try:
                 _put(self, entry, block, _shorten(timeout))
@@ -96,7 +98,7 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
                 if not block or _is_brief(timeout):
                     raise
                 self._await(partial(_put, self, entry), timeout)
-            owner.check()  # a shutdown also creates space
+            owner.check()  # the manager's shutdown also creates space
         except (DSMError, OSError, TypeError, PicklingError) as error:  # these precede the put
             owner.report_failure(error)
             for ticket in tickets:
@@ -124,7 +126,7 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
 
     def _await_finished(self, timeout: Duration | None) -> bool:
         is_finished = any(map(super()._await_finished, self._owner.slice_wait(timeout)))
-        self._owner.check()  # a shutdown discards the items
+        self._owner.check()  # the manager's shutdown discards the items
         return is_finished
 
 

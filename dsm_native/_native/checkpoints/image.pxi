@@ -26,7 +26,7 @@ cdef extern from "sync/sync_names.h" nogil:
     void dsm_sync_close(const dsm_space *space, uint32_t index) noexcept
 
 cdef extern from "sync/sync_image.h" nogil:
-    const uint64_t DSM_SEAL_VALUE_MASK, DSM_SYNCS_MAX
+    const uint64_t DSM_SEAL_VALUE_MASK, DSM_SYNCS_MAX, DSM_REPLICAS_MAX
     ctypedef struct dsm_image_entry:
         uint64_t bytes
         uint64_t identity
@@ -183,6 +183,9 @@ cdef class ImageLoader:
             request.heap_bytes = entry.bytes
         elif kind == DSM_SYNC_QUEUE:
             request.settings[1] = entry.words[1] != 0
+            request.settings[2] = entry.words[4]
+            if entry.words[4] > DSM_REPLICAS_MAX:
+                raise CorruptError("a saved queue has an invalid replication factor")
         call.check(dsm_sync_open(&call.raw, &request, sync), "restore")
 
     def load_atomics(self, table):

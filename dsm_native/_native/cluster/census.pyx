@@ -15,7 +15,7 @@ cdef extern from "object/census.h" nogil:
         uint64_t *record_bytes
         uint32_t regions
         uint32_t records
-        int itemized[2]
+        const unsigned char *itemized
     void dsm_census_take(dsm_call *call, dsm_census *census) noexcept
 
 cdef extern from "channel/channel.h" nogil:
@@ -42,7 +42,7 @@ cdef extern from "sync/sync_limit.h" nogil:
 def measure_objects(Handle handle, str channels, str queues):
     """Return the bytes by region name, by record of a channel or queue, and of all queue blocks.
 
-    `channels` and `queues` name the regions that hold messages and large items.
+    `channels` and `queues` start the names of the regions that hold messages and large items.
     """
     cdef uint64_t blocks
     cdef dsm_census census
@@ -51,7 +51,10 @@ def measure_objects(Handle handle, str channels, str queues):
     cdef Call call = Call(handle, 0)
     call.check(dsm_sync_count(&call.raw, &census.records), handle.name)
     census.regions = max(numbers.values(), default=0) + 1
-    census.itemized[0], census.itemized[1] = numbers.get(channels, -1), numbers.get(queues, -1)
+    cdef bytearray itemized = bytearray(census.regions)
+    for name, index in numbers.items():
+        itemized[index] = name.startswith((channels, queues))
+    census.itemized = itemized
     census.region_bytes = <uint64_t *>PyMem_Calloc(census.regions + census.records, 8)
     if census.region_bytes == NULL:
         raise MemoryError()

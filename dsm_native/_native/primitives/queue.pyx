@@ -2,8 +2,8 @@
 #
 # Items use the codecs of region values. An item is stored in the queue's own slots if it fits:
 # DSM_SYNC_ITEM_BYTES, or one slot with acknowledgement. A larger item is an object in a hidden
-# region, and the queue holds its key. The object is stored before its key is queued, so a killed
-# producer can only leave an orphan, which `Queue._remove_orphans` deletes.
+# region, and the queue holds its key. A producer reserves space for the key before it stores the
+# object, and a consumer claims the key before it reads the object (csrc/sync/sync_queue.h).
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
@@ -12,10 +12,11 @@ from dsm_native._native.values.codec cimport (
     CODEC_PICKLE, Encoded, decode_object, decode_plain, encode_key, encode_object, encode_plain,
 )
 from dsm_native._native.core cimport (
-    DSM_ANY_VERSION, DSM_OK, DSM_RETRY, dsm_call, dsm_key, dsm_os_monotonic_ns, dsm_part,
-    dsm_space, dsm_status, dsm_value, uint8_t, uint32_t, uint64_t,
+    DSM_ANY_VERSION, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_key, dsm_os_monotonic_ns,
+    dsm_part, dsm_space, dsm_status, dsm_value, uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.cluster.handle cimport Handle
+from dsm_native._native.faults cimport raise_for
 from dsm_native._native.values.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,
 )
@@ -24,7 +25,7 @@ from dsm_native._native.primitives.sync cimport (
     Attempt, DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, SyncCore, core_ready,
     dsm_sync, dsm_sync_item, dsm_sync_queue_acknowledge, dsm_sync_queue_count,
     dsm_sync_queue_counts, dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_requeue,
-    dsm_sync_queue_pass, dsm_sync_queue_put, dsm_sync_wake, seconds_of,
+    dsm_sync_queue_put, dsm_sync_wake, seconds_of,
 )
 from dsm_native._native.stalls cimport allow_stalls
 from libcpp cimport bool as cbool
@@ -35,9 +36,9 @@ import os
 from dsm_native._native import open_items
 from dsm_native._native.open_items import get_ident
 from dsm_native._native.primitives.sync_limit import read_limit
-from dsm_native._native.stalls import StalledError
 from dsm_native.exceptions import (
-    ForkedError, KeyNotFoundError, QueueEmptyError, QueueFullError, UsageError,
+    CorruptError, ForkedError, KeyNotFoundError, LimitError, LockTimeoutError, NotOwnerError,
+    QueueEmptyError, QueueFullError, QueueShutDownError, StoreFullError, UsageError,
 )
 
 include "backlog.pxi"
@@ -49,6 +50,19 @@ cdef extern from "sync/sync_queue.h" nogil:
     enum:
         DSM_SYNC_SLOT_BYTES
     cbool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync) noexcept
+    cbool dsm_sync_queue_may_refuse(dsm_space *space, const dsm_sync *sync) noexcept
+    dsm_status dsm_sync_queue_check_space(dsm_call *call, const dsm_sync *sync,
+                                          cbool *more) noexcept
+    dsm_status dsm_sync_queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
+                                      uint32_t length, dsm_sync_item *out) noexcept
+    dsm_status dsm_sync_queue_put_reserved(dsm_call *call, const dsm_sync *sync,
+                                           const dsm_sync_item *reservation) noexcept
+    dsm_status dsm_sync_queue_shut_down(dsm_call *call, const dsm_sync *sync,
+                                        cbool immediate) noexcept
+    dsm_status dsm_sync_queue_is_shut_down(dsm_call *call, const dsm_sync *sync,
+                                           cbool *is_shut_down) noexcept
+    dsm_status dsm_sync_queue_is_dropping(dsm_call *call, const dsm_sync *sync,
+                                          cbool *is_dropping) noexcept
 
 
 # The key of an item in the hidden region. sync/queues.py reads the first three fields.
@@ -67,7 +81,11 @@ cdef enum:
     REQUEUE = 3
     DONE = 4
     FINISHED = 5
-    PASS = 6
+    CHECK_SPACE = 6
+    RESERVE = 7
+    PUT_RESERVED = 8
+    SHUT_DOWN = 9
+    COUNT = 10
 
 cdef enum:
     ITEMS = 0  # consumers sleep on this word
@@ -88,6 +106,16 @@ cdef double limit_of(bint block, object timeout) except? -1:
     return seconds_of(timeout)
 
 
+cdef double remainder_of(double limit, uint64_t start) noexcept:
+    return limit if limit <= 0 else max(0.0, limit - (dsm_os_monotonic_ns() - start) * 1e-9)
+
+
+cdef object reference_of(dsm_sync_item *item):
+    if item.codec != DSM_SYNC_REFERENCE:
+        return None
+    return (<char *>item.bytes)[:item.length]
+
+
 cdef class QueueCore(SyncCore):
     """The native part of `dsm_native.Queue`."""
 
@@ -97,8 +125,9 @@ cdef class QueueCore(SyncCore):
     cdef public bint _has_spinner  # its reader decides when to poll, so `get` sleeps at once
     cdef RegionCore large_items  # opened on first use
 
-    def __init__(self, Handle handle, str name, uint64_t maxsize, bint acknowledge):
-        self.open(handle, DSM_SYNC_QUEUE, name, (maxsize, acknowledge), 0)
+    def __init__(self, Handle handle, str name, uint64_t maxsize, bint acknowledge,
+                 uint32_t replicas=0):
+        self.open(handle, DSM_SYNC_QUEUE, name, (maxsize, acknowledge, replicas), 0)
         self.acknowledge = self.sync.settings[1] != 0
         self.open_items = {}
         core_ready(self)
@@ -121,12 +150,24 @@ cdef class QueueCore(SyncCore):
             return dsm_sync_queue_requeue(call, &self.sync, what.number, what.word)
         if what.action == DONE:
             return dsm_sync_queue_done(call, &self.sync)
-        if what.action == PASS:
-            return dsm_sync_queue_pass(call, &self.sync, what.word)
+        if what.action == CHECK_SPACE:
+            status = dsm_sync_queue_check_space(call, &self.sync, &more)
+            what.number = more
+            return status
+        if what.action == RESERVE:
+            status = dsm_sync_queue_reserve(call, &self.sync, what.bytes, what.length, what.item)
+            what.number = status == DSM_OK and what.item.more
+            return status
+        if what.action == PUT_RESERVED:
+            return dsm_sync_queue_put_reserved(call, &self.sync, what.item)
+        if what.action == SHUT_DOWN:
+            return dsm_sync_queue_shut_down(call, &self.sync, what.number)
         status = dsm_sync_queue_count(call, &self.sync, &counts)
         if status == DSM_OK:
             what.word = counts.waiting
             what.amount = counts.unfinished
+            what.number = <uint32_t>counts.reserved
+            what.length = <uint32_t>counts.claimed
             if what.action == FINISHED and counts.unfinished:
                 return DSM_RETRY
         return status
@@ -140,15 +181,38 @@ cdef class QueueCore(SyncCore):
         what.codec = codec
         what.bytes = data
         what.length = length
-        if self.try_once(&what):
-            return 0
-        # The final attempt waits for the lock: a held lock does not mean that the queue is full.
-        if (limit == 0 or not self.retry_until(&what, SPACE, limit)) and self.perform(&what):
-            raise QueueFullError(f"cannot put into queue {self.name!r}: it is full "
-                                 f"(maxsize={self.maxsize})")
+        return 0 if self.try_once(&what) else self.await_space(&what, limit)
+
+    cdef int await_space(self, Attempt *what, double limit) except -1:
+        # Repeats an attempt that has failed. The final one waits for the lock, because a held lock
+        # does not mean that the queue is full.
+        if (limit == 0 or not self.retry_until(what, SPACE, limit)) and self.perform(what):
+            # A dead producer may have reserved the space.
+            if not (self._count_claims()[0] and self.try_after_reaping(what)):
+                raise QueueFullError(f"cannot put into queue {self.name!r}: it is full "
+                                     f"(maxsize={self.maxsize})")
         if what.number:  # other waiting producers may not have been woken
             dsm_sync_wake(&self.sync, SPACE, 1)
         return 0
+
+    cdef double wait_before_encoding(self, double limit) except? -2:
+        # Spares a put that will be refused the pickling of its item. Returns the remaining limit.
+        # Only a shutdown refuses a put without a limit, so that one pickles while it would wait.
+        cdef Attempt what
+        core_ready(self)
+        if not dsm_sync_queue_may_refuse(self.handle.space, &self.sync):
+            return limit
+        cdef uint64_t start = dsm_os_monotonic_ns()
+        what.action = CHECK_SPACE
+        if limit < 0:
+            self.try_once(&what)
+            return limit
+        self.await_space(&what, limit)
+        return remainder_of(limit, start)
+
+    def _check_space(self):
+        """Raise as `put_nowait` would. It serves a caller that encodes the item itself."""
+        self.wait_before_encoding(0)
 
     def put(self, item, bint block=True, timeout=None):
         """Append an item to the queue. The item is stored completely, or not at all.
@@ -160,6 +224,7 @@ cdef class QueueCore(SyncCore):
 
         Raises:
             QueueFullError: If the queue stayed full. This is a `queue.Full`.
+            QueueShutDownError: If the queue was shut down.
             StoreFullError: If there is no memory for the item.
             LockTimeoutError: If a stopped process holds the queue's internal lock.
         """
@@ -192,6 +257,7 @@ cdef class QueueCore(SyncCore):
         cdef dsm_value value
         cdef bytes data
         cdef list buffers
+        limit = self.wait_before_encoding(limit)
         buffers, value.codec = encode_object(item, True)
         cdef dsm_part *parts = <dsm_part *>PyMem_Malloc(len(buffers) * sizeof(dsm_part))
         if parts == NULL:
@@ -216,11 +282,27 @@ cdef class QueueCore(SyncCore):
                     self.large_items = region
         return self.large_items
 
+    cdef int reserve(self, bytes key, double limit, dsm_sync_item *reservation) except -1:
+        cdef Attempt what
+        cdef uint64_t start = dsm_os_monotonic_ns() if limit > 0 else 0
+        what.action = RESERVE
+        what.bytes = PyBytes_AS_STRING(key)
+        what.length = <uint32_t>PyBytes_GET_SIZE(key)
+        what.item = reservation
+        while True:
+            if not self.try_once(&what):
+                self.await_space(&what, remainder_of(limit, start))
+            if not reservation.is_dropped:
+                return 0
+            self.drop(reservation)
+
     cdef int put_large(self, const dsm_value *value, double limit) except -1:
         cdef RegionCore region = self.region()
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change
+        cdef Attempt what
+        cdef dsm_sync_item reservation
         cdef ItemKey fields = ItemKey(self.sync.index, os.getpid(), self._cluster_id,
                                       dsm_os_monotonic_ns(), increment(&last_serial))
         cdef bytes key = (<char *>&fields)[:sizeof(ItemKey)]
@@ -232,73 +314,113 @@ cdef class QueueCore(SyncCore):
         change.value = value
         change.condition.replicas = region.replication_factor
         change.condition.if_version = DSM_ANY_VERSION
-        region.change(&change, self.name, None)
+        what.action = PUT_RESERVED
+        what.item = &reservation
+        self.reserve(key, limit, &reservation)
         try:
-            self._put_reference(key, limit)
-        except BaseException:
-            try:
-                self._discard_large(key)
-            except StalledError as stall:
-                self._defer(stall, self._discard_large, key)
+            region.change(&change, self.name, None)
+        except BaseException as error:
+            # A refused write leaves no object. An interrupt may follow a completed one.
+            self.release(&reservation, getattr(error, "outcome", None) == "unchanged")
+            raise
+        try:
+            self.perform(&what)
+        except (QueueShutDownError, StoreFullError, LimitError):
+            self.drop(&reservation)
+            raise
+        except BaseException:  # another process may still hold the queue's lock
+            self._release_later(reservation.claim, reservation.receipt, False)
             raise
         return 0
 
-    cpdef _put_reference(self, bytes key, double limit):
-        """Queue the key of a large item. `limit` is the wait in seconds, or -1 for no limit."""
-        self.put_bytes(DSM_SYNC_REFERENCE, PyBytes_AS_STRING(key),
-                       <uint32_t>PyBytes_GET_SIZE(key), limit)
+    # ---- claims that only a call holds ----------------------------------------------------------
 
     cpdef bint _discard_large(self, bytes key) except -1:
         """Delete a large item without unpickling it. Returns False if it was gone already."""
         try:
             self.region().delete(key)
-        except KeyNotFoundError:
+        except (KeyNotFoundError, CorruptError):
             return False
         return True
 
+    cdef int release(self, dsm_sync_item *item, bint done) except -1:
+        # Ends a claim. The caller has no handle with which it could try again.
+        cdef Attempt what
+        what.action = ACKNOWLEDGE if done else REQUEUE
+        what.number = item.claim
+        what.word = item.receipt
+        try:
+            self.perform(&what)
+        except NotOwnerError:  # any process may end an abandoned claim
+            pass
+        except LockTimeoutError:
+            self._release_later(item.claim, item.receipt, done)
+        return 0
+
+    cdef int drop(self, dsm_sync_item *item) except -1:
+        # Deletes the item's object, and then its claim. After a failure, the next caller gets both.
+        if item.claim == 0:
+            return 0
+        try:
+            if item.codec == DSM_SYNC_REFERENCE:
+                self._discard_large(reference_of(item))
+        except BaseException:
+            self.release(item, False)
+            raise
+        return self.release(item, True)
+
     # ---- taking ---------------------------------------------------------------------------------
 
-    cdef object decoded(self, dsm_sync_item *item):
-        # Returns the value, or RETRY if another consumer has taken the item. No stall may follow
-        # the removal, not even in the caller.
-        cdef bint may_stall = allow_stalls(False)
-        if item.codec == DSM_SYNC_REFERENCE:
-            key = (<char *>item.bytes)[:item.length]
-            try:
-                region = self.region()
-                core_ready(self)
-                value = region.look_up(key, RETRY)
-            except Exception:
-                if not self.acknowledge:  # it is consumed, as a small item would be
-                    self._discard_large(key)
-                    self._pass_item(item.position)
-                raise
-            if not self.acknowledge:
-                allow_stalls(may_stall)
-                if value is not RETRY and not self._discard_large(key):
-                    value = RETRY  # another consumer was faster
-                try:
-                    self._pass_item(item.position)
-                except StalledError as stall:
-                    self._defer(stall, self._pass_item, item.position)
-            elif value is RETRY:
-                # Its previous consumer was killed in the middle of the acknowledgement.
-                self._complete(item.claim, item.receipt, True)
-            allow_stalls(may_stall and value is RETRY)
-            return value
-        if item.codec == CODEC_PICKLE and is_record(item.bytes, item.length):
-            return decode_record(item.bytes, item.length)
-        value = decode_plain(item.codec, item.bytes, item.length)
-        if value is NotImplemented:
-            value = decode_object(item.codec, bytearray((<char *>item.bytes)[:item.length]))
+    cdef bint is_lost(self, bytes key) except -1:
+        try:
+            return key not in self.region()
+        except CorruptError:
+            return True
+
+    cdef object load_large(self, dsm_sync_item *item, bint may_stall):
+        # Returns RETRY if the item's previous consumer was killed after it had deleted the object.
+        cdef RegionCore region
+        key = reference_of(item)
+        try:
+            region = self.region()
+            core_ready(self)
+            value = region.look_up(key, RETRY)
+        except BaseException as error:
+            if isinstance(error, Exception) and not self.acknowledge:
+                self.drop(item)  # it is consumed, as a small item would be
+            elif isinstance(error, CorruptError) and self.is_lost(key):
+                self.drop(item)  # it would hold up the queue forever
+            else:
+                self.release(item, False)
+            raise
+        if value is RETRY:
+            self.release(item, True)
+        elif not self.acknowledge:
+            allow_stalls(may_stall)
+            self.drop(item)
+        allow_stalls(may_stall and value is RETRY)
         return value
 
-    cpdef int _pass_item(self, uint64_t position) except -1:
-        cdef Attempt what
-        what.action = PASS
-        what.word = position
-        self.perform(&what)
-        return 0
+    cdef object decoded(self, dsm_sync_item *item):
+        # Returns the value, or RETRY if there is none. No stall may follow the removal, not even in
+        # the caller.
+        if item.is_dropped:
+            self.drop(item)
+            return RETRY
+        cdef bint may_stall = allow_stalls(False)
+        if item.codec == DSM_SYNC_REFERENCE:
+            return self.load_large(item, may_stall)
+        try:
+            if item.codec == CODEC_PICKLE and is_record(item.bytes, item.length):
+                return decode_record(item.bytes, item.length)
+            value = decode_plain(item.codec, item.bytes, item.length)
+            if value is NotImplemented:
+                value = decode_object(item.codec, bytearray((<char *>item.bytes)[:item.length]))
+            return value
+        except BaseException:
+            if item.claim:  # it was not delivered, so it cannot be acknowledged
+                self.release(item, False)
+            raise
 
     cdef bint poll(self, Attempt *what) except -1:
         if self._has_spinner:
@@ -313,26 +435,25 @@ cdef class QueueCore(SyncCore):
         if limit != 0:
             give_way()
         while True:
-            if not self.try_once(&what) and not (limit != 0 and self.poll(&what)):
-                arrived = (self.retry_until(&what, ITEMS, limit) if limit
-                           else self.try_after_reaping(&what))
-                if not arrived and self.perform(&what):
-                    raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
-                if item.more:
-                    dsm_sync_wake(&self.sync, ITEMS, 1)
             try:
-                value = self.decoded(item)
-            except BaseException:
-                if self.acknowledge:  # it was not delivered, so it cannot be acknowledged
-                    self._complete(item.claim, item.receipt, False)
-                raise
+                if not self.try_once(&what) and not (limit != 0 and self.poll(&what)):
+                    self.await_item(&what, limit)
+            except QueueShutDownError:
+                self.merge_session(False)
+                # No later call may come that would free the objects of dead processes.
+                if not (self._count_claims()[1] and self.try_after_reaping(&what)):
+                    raise
+            value = self.decoded(item)
             if value is not RETRY:
                 return value
 
-    cdef object reference_of(self, dsm_sync_item *item):
-        if item.codec != DSM_SYNC_REFERENCE:
-            return None
-        return (<char *>item.bytes)[:item.length]
+    cdef int await_item(self, Attempt *what, double limit) except -1:
+        arrived = self.retry_until(what, ITEMS, limit) if limit else self.try_after_reaping(what)
+        if not arrived and self.perform(what):
+            raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
+        if what.item.more:
+            dsm_sync_wake(&self.sync, ITEMS, 1)
+        return 0
 
     def get(self, bint block=True, timeout=None):
         """Remove and return the first item.
@@ -346,6 +467,7 @@ cdef class QueueCore(SyncCore):
 
         Raises:
             QueueEmptyError: If no item arrived in time. This is a `queue.Empty`.
+            QueueShutDownError: If the queue was shut down, and has no item left to deliver.
             LockTimeoutError: If a stopped process holds the queue's internal lock.
         """
         cdef dsm_sync_item item
@@ -354,7 +476,7 @@ cdef class QueueCore(SyncCore):
         value = self.get_item(&item, limit_of(block, timeout))
         if self.acknowledge:
             mine = self.open_items.setdefault(taker, collections.deque())
-            fields = (item.claim, item.receipt, self.reference_of(&item))
+            fields = (item.claim, item.receipt, reference_of(&item))
             mine.append(fields)
             if tracking:
                 held[id(fields)] = get_ident(), self, self.open_items, taker, fields
@@ -366,13 +488,29 @@ cdef class QueueCore(SyncCore):
         cdef Attempt what
         what.action = GET
         what.item = &item
-        while self.try_once(&what):
-            if item.codec == DSM_SYNC_REFERENCE:
-                self._discard_large(self.reference_of(&item))
-                if not self.acknowledge:
-                    self._pass_item(item.position)
-            if self.acknowledge:
-                self._complete(item.claim, item.receipt, True)
+        try:
+            while self.try_once(&what) or self.try_after_reaping(&what):
+                self.drop(&item)
+        except QueueShutDownError:
+            pass
+
+    def _remove_dropped(self):
+        """Free the items that an immediate shutdown has dropped, if there was one."""
+        cdef cbool is_dropping = False
+        core_ready(self)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        raise_for(dsm_sync_queue_is_dropping(&call, &self.sync, &is_dropping), &call, self.name)
+        if is_dropping:
+            self._remove_items()
+
+    def _shut_down(self, bint immediate):
+        """Refuse all later puts. `immediate` drops the items, which `_remove_dropped` frees."""
+        cdef Attempt what
+        check_write(core_ready(self))
+        self.publish_session()
+        what.action = SHUT_DOWN
+        what.number = immediate
+        self.perform(&what)
 
     def _take_into(self, delivery, bint block, timeout):
         """Take the first item and store it in `delivery`, which requeues it if it is dropped."""
@@ -381,7 +519,7 @@ cdef class QueueCore(SyncCore):
         delivery.delivery_count = item.times
         delivery._claim = item.claim
         delivery._receipt = item.receipt
-        delivery._key = self.reference_of(&item)
+        delivery._key = reference_of(&item)
         delivery._open = True
 
     def _complete(self, uint32_t claim, uint64_t receipt, bint done):
@@ -421,10 +559,26 @@ cdef class QueueCore(SyncCore):
         """The maximum number of waiting items, or 0 if only memory limits it."""
         return read_limit(self)
 
+    @property
+    def is_shutdown(self):
+        """Whether any process has called `shutdown`."""
+        cdef cbool is_shut_down = False
+        core_ready(self)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        raise_for(dsm_sync_queue_is_shut_down(&call, &self.sync, &is_shut_down), &call, self.name)
+        return is_shut_down
+
+    def _count_claims(self):
+        """Return a consistent triple of counts: (reservations, all claims, waiting items)."""
+        cdef Attempt what
+        what.action = COUNT
+        self.perform(&what)
+        return what.number, what.length, what.word
+
     def _counts(self):
         """Return a consistent pair of counts: (waiting items, unfinished items)."""
         cdef Attempt what
-        what.action = -1
+        what.action = COUNT
         self.perform(&what)
         return what.word, what.amount
 

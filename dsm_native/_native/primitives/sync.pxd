@@ -127,11 +127,14 @@ cdef extern from "sync/sync_queue.h" nogil:
         uint64_t receipt
         uint32_t times
         cbool more
+        cbool is_dropped
         uint64_t position
         uint8_t bytes[7680]
     ctypedef struct dsm_sync_queue_counts:
         uint64_t waiting
         uint64_t unfinished
+        uint64_t reserved
+        uint64_t claimed
     enum:
         DSM_SYNC_ITEM_BYTES
         DSM_SYNC_REFERENCE
@@ -139,8 +142,6 @@ cdef extern from "sync/sync_queue.h" nogil:
                                   const void *bytes, uint32_t length, cbool *more) noexcept
     dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync,
                                   dsm_sync_item *out) noexcept
-    dsm_status dsm_sync_queue_pass(dsm_call *call, const dsm_sync *sync,
-                                   uint64_t position) noexcept
     dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                           uint64_t receipt) noexcept
     dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t claim,

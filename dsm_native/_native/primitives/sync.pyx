@@ -326,8 +326,9 @@ cdef class SyncCore:
             start = dsm_os_monotonic_ns()
             while status == DSM_LOCK_TIMEOUT:
                 status = self.attempt_without_gil(&call, what)
-                if (dsm_os_monotonic_ns() - start) * 1e-9 >= self.handle.lock_timeout:
-                    break
+                waited = (dsm_os_monotonic_ns() - start) * 1e-9
+                if status != DSM_LOCK_TIMEOUT or waited >= self.handle.lock_timeout:
+                    break  # an interrupt must not hide an effect from the caller
                 PyErr_CheckSignals()
                 core_ready(self)
         if status == DSM_OK:

@@ -35,7 +35,7 @@ ITEMS = 3  # the last part; in a summary, the cursors
 COUNTS, SETTINGS = 4, 5  # only in a summary: the objects per stripe, and a hash of all else
 INDEX = 6  # optional in a summary: the file's extents (csrc/checkpoint/base_marks.h)
 CHUNK_BYTES = 16 << 10
-LARGE_ITEMS = OWN_REGIONS + "queues"  # sync/queues.py
+LARGE_ITEMS = OWN_REGIONS + "queues"  # starts the names of their regions (sync/queues.py)
 
 Summary = dict[int, bytes]
 
@@ -148,8 +148,9 @@ class ImageRestorer:
     def finish(self, handle: Handle, newest: FrameReader, end: Any) -> None:
         """Create the objects, after the regions are loaded. `end` is the newest END frame."""
         sizes = dict(enumerate(newest.field(end, "tables", list)))
-        has_large = LARGE_ITEMS in handle.region_numbers()
-        large: Any = hidden_region(handle, LARGE_ITEMS) if has_large else {}
+        names = [name for name in handle.region_names() if name.startswith(LARGE_ITEMS)]
+        regions: list[Any] = [hidden_region(handle, name) for name in names]
+        large = {key: region for region in regions for key in region}
         orphans = set(large)
         loader = ImageLoader(handle, newest.field(end, "name_salt", int, 0, (1 << 64) - 1), orphans)
         try:
@@ -160,4 +161,4 @@ class ImageRestorer:
         except CorruptError as error:
             raise newest.damaged(str(error)) from None
         for key in orphans:  # of actors, of deleted queues, and of puts that had not finished
-            del large[key]
+            del large[key][key]

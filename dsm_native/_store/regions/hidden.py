@@ -17,11 +17,11 @@ def hidden_region(handle: Handle, name: str, copies: int | None = None) -> Regio
     return RegionCore(handle, name, *settings)
 
 
-def cached_region(handle: Handle, name: str) -> RegionCore:
+def cached_region(handle: Handle, name: str, copies: int | None = None) -> RegionCore:
     """Return an internal region that is opened once per attachment."""
     region: RegionCore | None = handle.kept.get(name)
     if region is None:
-        region = handle.kept[name] = hidden_region(handle, name)
+        region = handle.kept[name] = hidden_region(handle, name, copies)
     return region
 
 

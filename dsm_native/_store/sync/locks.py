@@ -105,10 +105,12 @@ class Lock(LockCore):
 class Semaphore(SemaphoreCore):
     """A named `threading.Semaphore`, or a `BoundedSemaphore` if it is bounded.
 
-    A permit belongs to the process that acquired it, and is released when that process dies or
-    leaves the cluster. `release` returns the process's own permits first, and adds new ones beyond
-    those. If one process acquires and another releases, the value thus grows when the first one
-    exits. To signal between processes, use an event, a condition or a queue.
+    A bounded semaphore limits access. A process may release only its own permits, and they return
+    whenever it ends or leaves the cluster.
+
+    Without a bound, any process may release. A normal exit consumes the permits that the process
+    holds. A kill returns them, but only until some process has released more than it held. From
+    then on the semaphore only counts, as one that signals between processes must.
     """
 
     __slots__ = ()

@@ -3,6 +3,7 @@
 Items are delivered first in, first out. A put or get in a killed process either happened or did
 not. With `acknowledge=True`, items that a killed process had not acknowledged are delivered again,
 so each is processed at least once. Without it, a killed process loses only the items that it got.
+A shutdown lasts until the queue is deleted. Checkpoints do not store it.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from dsm_native._store.sync import queue_settings, waiting
 from dsm_native.exceptions import (
     DSMError,
     ForkedError,
+    LockTimeoutError,
+    NotOwnerError,
     QueueEmptyError,
     QueueFullError,
     UsageError,
@@ -44,7 +47,9 @@ else:
     Item = TypeVar("Item")
 
 MAXSIZE_MAX = 1 << 40
-REGION = OWN_REGIONS + "queues"  # holds the items that are too large for the queue's own slots
+# Holds the items that are too large for the queue's own slots. Queues with their own replication
+# factor use the region whose name continues with a period and that number.
+REGION = OWN_REGIONS + "queues"
 
 _KEY_START = struct.Struct("IIQ")  # the first fields of ItemKey in _native/primitives/queue.pyx
 _MISSING = object()
@@ -115,7 +120,7 @@ class Delivery(Generic[Item]):
         if done:
             self._queue._acknowledge(self._claim, self._receipt, self._key)
         else:
-            self._queue._complete(self._claim, self._receipt, False)
+            self._queue._requeue((self._claim, self._receipt, self._key))
 
     def _abandon(self) -> None:
         self.nack()
@@ -168,10 +173,30 @@ class Queue(QueueCore, Generic[Item]):
         def put(self, item: Item, block: bool = True, timeout: Duration | None = None) -> None: ...
         def get(self, block: bool = True, timeout: Duration | None = None) -> Item: ...
 
-    _defer = staticmethod(defer_step)
+    @property
+    def replication_factor(self) -> int:
+        """The number of replicas of each large item."""
+        most = self._handle.replicas  # a restore may have lowered it
+        return min(self._settings[2] or most, most)
+
+    def _name_region(self) -> str:
+        return f"{REGION}.{self._settings[2]}" if self._settings[2] else REGION
 
     def _items(self) -> RegionCore:
-        return cached_region(self._handle, REGION)
+        return cached_region(self._handle, self._name_region(), self.replication_factor)
+
+    def _release_later(self, claim: int, receipt: int, done: bool) -> None:
+        """End a claim in a thread, once a stopped process has released the queue's lock."""
+
+        def release() -> None:
+            with contextlib.suppress(NotOwnerError):
+                while True:
+                    with contextlib.suppress(LockTimeoutError):
+                        return self._complete(claim, receipt, done)
+
+        stall = StalledError()
+        stall.handle = self._handle
+        defer_step(stall, release)
 
     def _acknowledge(self, claim: int, receipt: int, key: bytes | None) -> None:
         publish_session_for(self._handle, "queue", self.name)
@@ -181,13 +206,16 @@ class Queue(QueueCore, Generic[Item]):
 
     def _requeue(self, claim: tuple[int, int, bytes | None]) -> None:
         self._complete(*claim[:2], False)
+        if claim[2] is not None:
+            with contextlib.suppress(LockTimeoutError):  # any later get deletes it too
+                self._remove_dropped()
 
     def _in_use(self) -> bool:
-        """Whether an item waits, or is still to be acknowledged."""
-        return self._counts()[1 if self.acknowledge else 0] > 0
+        """Whether an item waits, or has a claim."""
+        return any(self._count_claims())
 
     def _remove_orphans(self) -> int:
-        """Delete large items whose producer was killed before it queued them.
+        """Delete the large items that were left in a deleted queue with the same record.
 
         The call deletes nothing unless the queue is empty after the dead producers were identified.
         At that point no reference to their items can exist or appear.
@@ -195,7 +223,7 @@ class Queue(QueueCore, Generic[Item]):
         Returns:
             The number of deleted items.
         """
-        if REGION not in self._handle.region_numbers():
+        if self._name_region() not in self._handle.region_numbers():
             return 0
         region = self._items()
         if len(region) == 0 or self._in_use():
@@ -251,10 +279,24 @@ class Queue(QueueCore, Generic[Item]):
 
         Raises:
             QueueEmptyError: If no item arrived in time.
+            QueueShutDownError: If the queue was shut down, and has no item left to deliver.
             UsageError: If the queue was opened without `acknowledge=True`.
         """
         check_acknowledged(self.name, self.acknowledge)
         return Delivery(self, block, timeout)
+
+    def shutdown(self, immediate: bool = False) -> None:
+        """Refuse all further puts, and wake the producers and consumers in all processes.
+
+        `put` then raises `QueueShutDownError`. `get` raises it once no item waits or is
+        unacknowledged. The queue stays shut down until `delete`, or until the cluster is restored.
+
+        Args:
+            immediate: Whether to discard the waiting items, and any that are requeued later. They
+                count as done, and `get` raises at once.
+        """
+        self._shut_down(immediate)
+        self._remove_dropped()
 
     def task_done(self) -> None:
         """Report that one item has been processed.
@@ -299,7 +341,8 @@ class Queue(QueueCore, Generic[Item]):
 
     def full(self) -> bool:
         """Return whether `put` would wait. Another process can change that at any time."""
-        return 0 < self.maxsize <= self.qsize()
+        reserved, _, items = self._count_claims()
+        return 0 < self.maxsize <= items + reserved
 
     # ---- in an event loop -----------------------------------------------------------------------
 
@@ -312,6 +355,7 @@ class Queue(QueueCore, Generic[Item]):
 
         Raises:
             QueueFullError: If the queue stayed full until the timeout.
+            QueueShutDownError: If the queue was shut down.
         """
         await give_way()
         try:
@@ -322,9 +366,11 @@ class Queue(QueueCore, Generic[Item]):
         except StalledError:
             if await run_step(self.name, self._try_put, item):
                 return
-        if not await waiting.until(
-            self, 1, lambda: not self.full() and self._try_put(item), timeout, in_line=True
-        ):
+
+        def attempt() -> bool:
+            return (not self.full() or self.is_shutdown) and self._try_put(item)
+
+        if not await waiting.until(self, 1, attempt, timeout, in_line=True):
             # This also reclaims the items of dead processes, or raises.
             await run_step(self.name, self.put, item, False)
 
@@ -340,7 +386,7 @@ class Queue(QueueCore, Generic[Item]):
 
         def attempt() -> bool:
             nonlocal got
-            if not self._counts()[0]:
+            if not self._counts()[0] and not self.is_shutdown:
                 return False
             try:
                 got = get(False)
@@ -366,6 +412,7 @@ class Queue(QueueCore, Generic[Item]):
 
         Raises:
             QueueEmptyError: If no item arrived in time.
+            QueueShutDownError: If the queue was shut down, and has no item left to deliver.
         """
         item: Item = await self._get_async(self.get, timeout)
         return item
@@ -381,6 +428,7 @@ class Queue(QueueCore, Generic[Item]):
 
         Raises:
             QueueEmptyError: If no item arrived in time.
+            QueueShutDownError: If the queue was shut down, and has no item left to deliver.
             UsageError: If the queue was opened without `acknowledge=True`.
         """
         delivery: Delivery[Item] = await self._get_async(self.take, timeout)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
-import struct
 import threading
 import time
 
@@ -180,34 +180,24 @@ def test_unacknowledged_item_is_delivered_again(shared):
 
 
 @pytest.mark.parametrize("acknowledge", [False, True])
-def test_leftovers_of_a_killed_producer_are_removed(shared, acknowledge):
-    name = f"orphans {acknowledge}"
-    queue = shared.queue(name, 4, acknowledge)
-    region = queue._items()
+def test_leftovers_of_a_deleted_queue_are_removed_by_its_successor(cluster, acknowledge):
+    def produce(send):
+        old = cluster.queue("old", 4, acknowledge)
+        old.delete()
+        old.put(bytes(10_000))
+        send(old._index)
 
-    class Half(type(queue)):
-        def _put_reference(self, key, limit):
-            os.kill(os.getpid(), 9)
-
-    def left():
-        return [key for key in region if key.startswith(struct.pack("I", queue._index))]
-
-    half = Half(queue._handle, name, 4, acknowledge)
-    with Child(lambda send: half.put(bytes(10_000))) as child:
-        assert child.wait() == 9
-    assert len(left()) == 1
-    queue.put("waits")
-    eventually(lambda: child.pid not in pids(shared), "its end is noticed")
-    shared.queue(name, 4, acknowledge)
-    assert len(left()) == 1, "nothing is removed while there are items"
-    queue.get()
-    queue.task_done()
-    shared.queue(name, 4, acknowledge)
-    assert not left()
+    with Child(produce) as child:
+        index = child.receive()
+        child.wait()
+    eventually(lambda: child.pid not in pids(cluster), "the child is retired")
+    queues = [cluster.queue(f"new {number}") for number in range(3)]
+    assert index in [queue._index for queue in queues]
+    assert len(queues[0]._items()) == 0
 
 
 def pids(cluster):
-    return [entry["pid"] for entry in cluster.stats()["participants"] if entry["alive"]]
+    return [entry["pid"] for entry in cluster.stats()["participants"]]
 
 
 class Chaos:
@@ -349,3 +339,40 @@ def test_a_plain_queue_under_random_kills(shared):
     assert set(counts) <= {0, 1}
     assert counts.count(0) <= consumers.kills
     print(f"{total} items, {consumers.kills} kills, {counts.count(0)} lost")
+
+
+@pytest.mark.parametrize("acknowledge", [False, True])
+def test_large_items_under_random_kills_keep_their_order_and_leak_nothing(nodeless, acknowledge):
+    """The bound holds, each producer's items leave in order, and a shutdown ends the consumer."""
+    queue = nodeless.queue("large", 3, acknowledge)
+    latest, faults = nodeless.region("latest"), nodeless.counter("faults")
+
+    def produce(serial):
+        for number in range(1 << 30):
+            queue.put((serial, number, bytes(8000 * (number % 4))))
+
+    def consume(serial):
+        with contextlib.suppress(dsm.QueueShutDownError):
+            while True:
+                producer, number, _ = queue.get()
+                is_late = number <= latest.get(producer, -1)
+                if not acknowledge and (is_late or queue.qsize() > 3):
+                    faults.add()
+                latest[producer] = number
+                queue.task_done()
+        latest["ended"] = True
+        forever(serial)
+
+    producers, consumer = Chaos(produce, 3), Chaos(consume, 1)
+    for _ in range(max(1, int(SECONDS * 5))):
+        producers.run(0.05)
+        consumer.run(0.01)
+    producers.stop()
+    queue.shutdown()
+    eventually(lambda: "ended" in latest, "the consumer has emptied the queue")
+    consumer.stop()
+    with pytest.raises(dsm.QueueShutDownError):
+        queue.get()
+    assert (faults.get(), len(queue._items()), queue._count_claims()) == (0, 0, (0, 0, 0))
+    assert len(latest) > 3
+    assert nodeless.check().clean

@@ -197,7 +197,7 @@ def test_close_between_the_steps_of_a_wait_raises(nodeless):
 
 def test_close_releases_everything_that_the_process_holds(cluster):
     other = dsm.attach(cluster.name)
-    lock, permits = other.lock("l"), other.semaphore("s", 2)
+    lock, permits = other.lock("l"), other.semaphore("s", 2, bounded=True)
     queue = other.queue("q", acknowledge=True)
     queue.put("item")
     assert lock.acquire()
