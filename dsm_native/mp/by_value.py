@@ -170,7 +170,7 @@ class PoolPickler(pickling.Pickler):
         if id(value) in self._indexes or self._is_retained(value):
             return self._refer(value)
         if type(value) is CachedFunction:
-            arguments = value.__wrapped__, value.cache_parameters()
+            arguments = vars(value)["__wrapped__"], vars(value)["cache_parameters"]()
             is_retained = self._find_globals is scopes.find_retained_globals
             return scopes.find_cache, (id(value) if is_retained else None, *arguments)
         reduction = super().reducer_override(value)

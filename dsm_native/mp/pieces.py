@@ -90,7 +90,7 @@ class Piece:
         if isinstance(contents, list) and self._wants_file and not is_declined:
             contents = self._contents = self._store.create_file(contents, self.digest) or contents
         if isinstance(contents, list):
-            buffers = [*map(memoryview, contents)]
+            buffers = [memoryview(one) for one in contents]
         elif is_declined:
             buffers = _map_buffers(contents.descriptor.fileno(), contents.place[2])
         else:

@@ -124,7 +124,7 @@ def _list_elements(array: Any) -> Iterable[Any]:
 
 def _list_fixed_parts(value: Any) -> Iterable[Any] | None:
     """Return the parts of an object that cannot change itself, or None for a mutable object."""
-    kind = type(value)
+    kind: Any = type(value)
     rule = _rule_for(kind)
     if rule is False:
         return ()
