@@ -12,6 +12,7 @@ from typing import Any
 _BUILT_IN = {str, int, float, bool, bytes, type(None), tuple, list, dict}
 CACHED = type(functools.cache(abs))
 _IMMUTABLE_TYPE = 1 << 8
+_EMPTY_DIGEST = hashlib.blake2b(digest_size=16)
 _FROZEN_MODULE = "dsm_native._native.frozen.frozen"
 
 
@@ -21,7 +22,8 @@ def name_definition(value: Any) -> str:
     return f"{module}.{value.__qualname__}"
 
 
-def _is_dense_tensor(value: Any) -> bool:
+def is_dense_tensor(value: Any) -> bool:
+    """Return whether an object is a tensor with ordinary elements. PyTorch must be imported."""
     torch = sys.modules["torch"]
     is_tensor = type(value) in (torch.Tensor, torch.nn.Parameter)
     return is_tensor and value.layout == torch.strided and not (value.is_quantized or value.is_meta)
@@ -47,7 +49,7 @@ class ByValue(pickle.Pickler):
             return kind.__name__, *sorted(digests)
         if kind.__module__ == _FROZEN_MODULE and hasattr(value, "copy"):
             return (value.copy(),)  # the pickle of a frozen container has a random seed
-        if kind.__module__ in ("torch", "torch.nn.parameter") and _is_dense_tensor(value):
+        if kind.__module__ in ("torch", "torch.nn.parameter") and is_dense_tensor(value):
             return _describe_tensor(value)  # its pickle holds its address
         if isinstance(value, type) and value.__flags__ & _IMMUTABLE_TYPE:  # it has no Python code
             return None
@@ -67,7 +69,7 @@ def digest_value(
     value: Any, definitions: dict[Any, None], by: type[ByValue] = ByValue, fast: bool = True
 ) -> str:
     """Return the digest of a value, and add its functions and classes to `definitions`."""
-    digest = hashlib.blake2b(digest_size=16)
+    digest = _EMPTY_DIGEST.copy()
     # Protocol 5 would distinguish read-only arrays.
     pickler = by(SimpleNamespace(write=digest.update), 4)
     pickler.fast, pickler.definitions = fast, definitions

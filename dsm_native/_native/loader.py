@@ -15,7 +15,7 @@ _BINDINGS = {
     "caches.": "cache",
     "checkpoints.": "checkpoint frames reload",
     "cluster.": "budget census check handle members nodes ring",
-    "frozen.": "frozen",
+    "frozen.": "data_hash frozen",
     "primitives.": "atomics channel fifo listener lock pipe queue rendezvous sync sync_limit turns",
     "regions.": "key_lock mirror reader region series transaction",
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",

@@ -3,8 +3,9 @@
 The decorator runs when a module is imported, which may be before a cluster exists. The cache is
 therefore opened at the first call.
 
-A key has the function's name, a *variant* and the arguments. The variant is a hash of the code and
-the closure. It is recorded in the cluster before its first use, so an invalidation can reach all.
+A key has the function's name, a *variant* and the arguments. The variant is a hash of the
+fingerprint and the closure. It is recorded in the cluster before its first use, so an invalidation
+can reach all.
 
 A saved task holds the wrapper's code by value, so what it calls must keep its parameters. That of
 release 0.8.0 also calls `_key`.
@@ -29,13 +30,15 @@ from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import missing
 from dsm_native._store import attached
 from dsm_native._store.cache.cache import Cache, CacheInfo
+from dsm_native._store.cache.equal_calls import Call, are_simple, list_spellings
 from dsm_native._store.cache.loading import Request, obtain_async
 from dsm_native._store.cache.opening import open_cache
 from dsm_native._store.cache.settings import CacheSettings, check_cache_name, optional_seconds
-from dsm_native._store.cache.variants import list_variants, record_variant
+from dsm_native._store.cache.variants import add_note, has_note, list_variants, record_variant
 from dsm_native._stored import stably_named
 from dsm_native._values.frozen.bytecode import summarize
-from dsm_native._values.frozen.fingerprint import ABSENT, MEMOIZED_VERSION, Fingerprint
+from dsm_native._values.frozen.fingerprint import MEMOIZED_VERSION, Fingerprint
+from dsm_native._values.frozen.program import ABSENT
 from dsm_native.exceptions import (
     ArgumentTypeError,
     ClusterNotFoundError,
@@ -56,6 +59,8 @@ _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 _FORWARDING = [inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD]
 _WRITTEN_MAX = 240  # the most characters in a call's key
 _DEFINITIONS_MAX = 256  # whose fingerprints a process retains for arguments
+_OBJECTS_MAX = 100_000  # of a container that counts in full
+_OBJECTS = "objects"  # the note that a call has had arguments that are not simple
 _UNKNOWN: tuple[str | None, Bindings | None] = None, None
 _MISSING: Any = missing()
 
@@ -144,8 +149,15 @@ def _key(
     definitions: dict[Any, None] | None = None,
 ) -> str:
     """Return the call as one would write it, with a digest for unusual or long arguments."""
-    if simple := call_key(prefix, arguments, named):
-        return simple
+    return call_key(prefix, arguments, named) or _write_key(prefix, arguments, named, definitions)
+
+
+def _write_key(
+    prefix: str,
+    arguments: tuple[Any, ...],
+    named: dict[str, Any],
+    definitions: dict[Any, None] | None,
+) -> str:
     for one in (*arguments, *named.values()) if named else arguments:
         if type(one) not in _PLAIN:
             break
@@ -219,10 +231,13 @@ class _Keys:
         self._subject, self.cache = subject, cache
         self.parameters = _read_parameters(subject.function)
         has_code = subject.version is None
-        code = Fingerprint(subject.function, subject.key) if has_code else Fingerprint()
-        self.bindings = _watch(code)
+        roots = (subject.function, subject.key) if has_code else ()
+        self._name = name_definition(subject.function)
+        self.bindings = _watch(code := Fingerprint(*roots, limit=_OBJECTS_MAX))
         variant = self._create_variant(subject.version, has_code and code.digest)
-        recorded = self._record(variant, partial(subject.find_earlier_variant, code))
+        variant = self._check_sources(variant, code)
+        recorded = self._record(variant, partial(self._find_earlier, code))
+        self._has_objects = False  # whether this process has added that note
         self.prefix = recorded or _identity(subject.function, variant)
         self.is_recorded = recorded is not None
         self._start, self._normalize = self.prefix, self.parameters.normalize
@@ -236,11 +251,36 @@ class _Keys:
     def _create_variant(self, *parts: object) -> str:
         return digest_value(ascii((self._subject.closure, *parts)), {})
 
-    def _record(self, variant: str, *find_earlier: Callable[[], str | None]) -> str | None:
+    def _check_sources(self, variant: str, *codes: Fingerprint) -> str:
+        """Set a variant apart if a model's source may be newer than the class that was loaded.
+
+        That is unnecessary if this program has had the same variant before the file was written.
+        """
+        if not (paths := [path for code in codes for path in code.source_files]):
+            return variant
+        from dsm_native._values.frozen.old_code import identify_loaders
+
+        program, loader = identify_loaders(paths)
+        note = self._create_variant(variant, program)
+        if loader is None:
+            add_note(self.cache, f"{self._name}@", note)
+        elif not has_note(self.cache, f"{self._name}@", note):
+            return self._create_variant(variant, loader)
+        return variant
+
+    def _find_earlier(self, code: Fingerprint, variants: dict[str, str]) -> str | None:
+        """Return the variant of an earlier release, if it covers all that the fingerprint does."""
+        subject = self._subject
+        if code.is_narrowed:
+            code = Fingerprint(subject.function, subject.key, limit=_OBJECTS_MAX, is_narrow=False)
+            if variants and not code.is_extended:
+                return variants.get(self._create_variant(None, code.digest))
+        return None if variants else subject.find_earlier_variant(code)
+
+    def _record(self, variant: str, *find_earlier: Callable[[Any], str | None]) -> str | None:
         """Return the start of a variant's keys, or None if the store is full."""
-        function = self._subject.function
-        recorded = record_variant(self.cache, name_definition(function), variant, *find_earlier)
-        return recorded and _identity(function, recorded)
+        recorded = record_variant(self.cache, self._name, variant, *find_earlier)
+        return recorded and _identity(self._subject.function, recorded)
 
     def find(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> str | None:
         """Return the key of a call, or None if the cluster has no space to record its variant."""
@@ -248,7 +288,12 @@ class _Keys:
         if self.is_recorded and (simple := call_key(self._start, arguments, named)):
             return simple
         definitions: dict[Any, None] = {}
-        key = _key(self._start, arguments, named, definitions)
+        key = _write_key(self._start, arguments, named, definitions)
+        values = (*arguments, *named.values()) if named else arguments
+        if not (self._has_objects or are_simple(values)):
+            self._has_objects = add_note(self.cache, self._name, _OBJECTS)
+            if not self._has_objects:
+                return None
         if not definitions or self._subject.version is not None:
             return key if self.is_recorded else None
         prefix, bindings = self._extended.get(found := tuple(definitions), _UNKNOWN)
@@ -258,9 +303,21 @@ class _Keys:
 
     def _extend(self, definitions: tuple[Any, ...]) -> str | None:
         package = str(self._subject.function.__module__).partition(".")[0]
-        codes = [Fingerprint(it, package=package) for it in definitions]
-        prefix = self._record(self._create_variant(self.prefix, sorted(it.digest for it in codes)))
-        if prefix is None:
+        walk = partial(Fingerprint, package=package, limit=_OBJECTS_MAX)
+
+        def create_variant(codes: list[Fingerprint]) -> str:
+            return self._create_variant(self.prefix, sorted(it.digest for it in codes))
+
+        def find_earlier(variants: dict[str, str]) -> str | None:
+            if not any(it.is_narrowed for it in codes):
+                return None
+            earlier = [walk(it, is_narrow=False) for it in definitions]
+            is_extended = any(it.is_extended for it in earlier)
+            return None if is_extended else variants.get(create_variant(earlier))
+
+        codes = [walk(it) for it in definitions]
+        variant = self._check_sources(create_variant(codes), *codes)
+        if (prefix := self._record(variant, find_earlier)) is None:
             return None
         if len(self._extended) >= _DEFINITIONS_MAX:
             self._extended.clear()
@@ -268,12 +325,34 @@ class _Keys:
         return prefix
 
     def list_all(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> list[str]:
-        """Return the keys of a call under every variant."""
-        name, length = self.prefix.rpartition("@")[0], len(self.prefix)
-        call = _key(self._start, *self._normalize(arguments, named))[length:]
-        if (variants := list_variants(self.cache, name)) is not None:
-            return [f"{name}@{variant}{call}" for variant in variants]
-        return [key for key in self.cache._stored_keys(f"{name}@") if key[length:] == call]
+        """Return the keys that a call with equal arguments may have, under every variant."""
+        start, length = f"{self._name}@", len(self.prefix)
+        if (spellings := self._list_spellings(arguments, named)) is None:
+            return [*self.cache._stored_keys(start)]
+        calls = {_key(self._start, *it)[length:] for it in spellings}
+        has_objects = has_note(self.cache, self._name, _OBJECTS)
+        if not has_objects and (variants := list_variants(self.cache, self._name)) is not None:
+            return [f"{start}{variant}{call}" for variant in variants for call in calls]
+        digested = f"{self._start[length:]}(#"
+        return [
+            key
+            for key in self.cache._stored_keys(start)
+            if key[length:] in calls or (has_objects and key.startswith(digested, length))
+        ]
+
+    def _list_spellings(self, arguments: tuple[Any, ...], named: Any) -> list[Call] | None:
+        """Return the normalized calls that equal this one, or None if any call may."""
+        call = self._normalize(arguments, named)
+        if not are_simple((*call[0], *call[1].values())):
+            return None
+        if self._subject.key is not None:
+            return list_spellings(*call)
+        with contextlib.suppress(TypeError, ValueError):  # a call may also spell out a default
+            signature = inspect.signature(self._subject.function, follow_wrapped=False)
+            (bound := signature.bind(*arguments, **named)).apply_defaults()
+            arguments, named = bound.args, bound.kwargs
+        spellings = list_spellings(arguments, named)
+        return spellings and [call, *(self._normalize(*it) for it in spellings)]
 
 
 @stably_named
@@ -348,7 +427,10 @@ class Memoized(Protocol[P, R_co]):
         """Drop all results of this function in all processes, and reset this process's counts."""
 
     def cache_invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Drop the result for these arguments in all processes, whatever code has computed it."""
+        """Drop the results for equal arguments in all processes, whatever code has computed them.
+
+        An object such as a model may equal any argument, so it drops all results of the function.
+        """
 
 
 class Decorator(Protocol):
@@ -379,10 +461,10 @@ def memoize(
 
     It works on `async def` too. Errors are raised and not cached. Strings, bytes and numbers are
     compared by value, and other arguments by their pickle. A result belongs to the code that has
-    computed it: the function, and the program's functions, classes and constants that it uses.
+    computed it: the function, and the program's code and settings that it uses.
 
     The decorated function has `cache_info()`, `cache_clear()` and `__wrapped__`, as with
-    `functools.lru_cache`. Its `cache_invalidate(*args, **kwargs)` drops one result.
+    `functools.lru_cache`. Its `cache_invalidate(*args, **kwargs)` drops the results of equal calls.
 
     Args:
         name: The name of the cache. Functions may share a cache and its bound.
@@ -393,8 +475,8 @@ def memoize(
         live: Whether each process returns the same object until the result changes.
         key: Called with the function's arguments. Its result identifies the call in their place,
             so it can leave out arguments such as a connection.
-        version: A string that stands for the code. Results then outlast every edit, until you
-            change the string.
+        version: A string that stands for the code and the settings. Results then outlast every
+            edit, until you change the string.
         cluster: The cluster or its name. A process that has not opened it, such as a spawned
             worker, attaches at the first call. Defaults to the only open cluster.
 

@@ -3,8 +3,10 @@
 A process records a variant before it computes a result under it. The list is never evicted, and
 checkpoints hold it with the results. It stops growing at a limit, and then stands for any variant.
 
-The first variant of a function may take over the results of a release that recorded none. Its entry
-is then `VARIANT=EARLIER`, and its keys have the earlier variant.
+A variant may take over the results of an earlier release. Its entry is then `VARIANT=EARLIER`, and
+its keys have the earlier variant.
+
+A function also has a short list of *notes*, of which the oldest are dropped.
 """
 
 from __future__ import annotations
@@ -20,15 +22,18 @@ from dsm_native.exceptions import LimitError, StoreFullError
 
 VARIANTS_MAX = 64
 _VARIANTS = "\0variants:"  # followed by the names of a cache and a function, as a key of BOUNDS
+_NOTES, _NOTES_MAX = "\0notes:", 32  # likewise
 
 
 def record_variant(
     cache: Cache[Any, Any],
     function: str,
     variant: str,
-    find_earlier: Callable[[], str | None] = lambda: None,
+    find_earlier: Callable[[dict[str, str]], str | None] = lambda _: None,
 ) -> str | None:
     """Add a variant to the list of a function.
+
+    `find_earlier` gets the variant in the keys of each listed one, and returns one to take over.
 
     Returns:
         The variant to write in keys, or None if the store is full.
@@ -39,7 +44,7 @@ def record_variant(
         known, version = versioned(region := cached_region(cache._handle, BOUNDS), key, "")
         if variant in (variants := _parse(known)) or len(variants) >= VARIANTS_MAX:
             return variants.get(variant, variant)
-        earlier = None if variants else find_earlier()
+        earlier = find_earlier(variants)
         entry = f"{variant}={earlier}" if earlier else variant
         region.put(key, f"{known} {entry}", if_version=version)
         return earlier or variant
@@ -55,7 +60,29 @@ def list_variants(cache: Cache[Any, Any], function: str) -> list[str] | None:
     """Return the variants of a function, or None if the list may be incomplete."""
     key = f"{_VARIANTS}{cache.name}\0{function}"
     variants = _parse(lookup(cache._handle, BOUNDS, key, ""))
-    return [*variants.values()] if len(variants) < VARIANTS_MAX else None
+    return [*dict.fromkeys(variants.values())] if len(variants) < VARIANTS_MAX else None
+
+
+def add_note(cache: Cache[Any, Any], subject: str, note: str) -> bool:
+    """Record a word about a function. Return False if the store is full."""
+    key = f"{_NOTES}{cache.name}\0{subject}"
+
+    def attempt() -> bool:
+        known, version = versioned(region := cached_region(cache._handle, BOUNDS), key, "")
+        if note not in (notes := known.split()):
+            region.put(key, " ".join([*notes, note][-_NOTES_MAX:]), if_version=version)
+        return True
+
+    try:
+        return until_unchanged(attempt)
+    except (StoreFullError, LimitError):
+        cache._warn_full()
+        return False
+
+
+def has_note(cache: Cache[Any, Any], subject: str, note: str) -> bool:
+    """Return whether `add_note` has recorded a word."""
+    return note in lookup(cache._handle, BOUNDS, f"{_NOTES}{cache.name}\0{subject}", "").split()
 
 
 def _parse(entries: str) -> dict[str, str]:

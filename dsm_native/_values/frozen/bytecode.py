@@ -6,6 +6,7 @@ Opening a frozen file imports this module, so it does without `dis`. Any thread 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from opcode import hasconst, opname
 from sys import version_info
 from types import CodeType
@@ -34,13 +35,14 @@ _ROLES = (  # the operations of each role in code.pxi, from the second on
     ["STORE_NAME"],
     ["IMPORT_NAME"],
 )
-_FLAG_BITS = {  # below the index of the name, in the argument of an operation
+FLAG_BITS = {  # below the index of the name, in the argument of an operation
     "LOAD_GLOBAL": 1,
     "LOAD_ATTR": 1 if version_info >= (3, 12) else 0,
+    "LOAD_SUPER_ATTR": 2,
     "IMPORT_NAME": 2 if version_info >= (3, 15) else 0,
 }
 _ROLE_OF = {name: role for role, names in enumerate(_ROLES, 1) for name in names}
-_TABLE = bytes(table.get(name, 0) for name in opname[:256] for table in (_ROLE_OF, _FLAG_BITS))
+_TABLE = bytes(table.get(name, 0) for name in opname[:256] for table in (_ROLE_OF, FLAG_BITS))
 
 _summaries: dict[int, Summary] = {}  # by the identity of the code, which each one retains
 
@@ -90,6 +92,14 @@ class Summary:
             ours.update(it for it in theirs if not it[1] or it[0][0] in self.code.co_freevars)
         self.class_writes |= nested.class_writes
         self.imports |= nested.imports
+
+
+def scan_names(code: CodeType) -> Iterator[str]:
+    """Yield the globals and the attributes that a code object and its nested ones name."""
+    yield from code.co_names
+    for nested in code.co_consts:
+        if type(nested) is CodeType:
+            yield from scan_names(nested)
 
 
 def summarize(code: CodeType) -> Summary:

@@ -50,11 +50,13 @@ _FIELDS = {
     "is_suspect": bool,
     "code_changed_ns": int | None,
     "fingerprint": tuple | None,
+    "labels": str | None,
     "paths": list | None,
 }
 # For the keys that `save_frozen` and earlier versions omit.
 _DEFAULTS: dict[str, Any] = {"directory": "", "places": [], "modules": [], "environments": []}
 _DEFAULTS |= {"is_suspect": False, "code_changed_ns": None, "fingerprint": None, "paths": None}
+_DEFAULTS["labels"] = None
 _SOURCE_FIELDS = str, int, int | None, tuple | None
 _PLACE_FIELDS, _FINGERPRINT_FIELDS = (str, int | None), (int, int | None)
 _RECENT_MAX, _RECENT_BYTES_MAX = 32, 1 << 15

@@ -1,7 +1,7 @@
 """Decides whether a frozen file was built by the same code, and from the same paths.
 
-A file of `save_frozen` or of an earlier release records neither. Its first open with `build` stores
-both in a hidden file, so that later changes count.
+A file of `save_frozen` or of an earlier release records neither, or has a fingerprint that covers
+less. Its first open with `build` stores both in a hidden file, so that later changes count.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from contextlib import suppress
 from typing import Any
 
 from dsm_native._native.frozen.frozen import hash_bytes
+from dsm_native._values.frozen.bytecode import hash_text
 from dsm_native._values.frozen.file_format import FrozenFile
-from dsm_native._values.frozen.fingerprint import Fingerprint
+from dsm_native._values.frozen.fingerprint import CodeFingerprint, Fingerprint
 from dsm_native._values.frozen.proofs import (
     Proofs,
     hash_fields,
@@ -21,10 +22,11 @@ from dsm_native._values.frozen.proofs import (
     read_hidden,
     write_hidden,
 )
-from dsm_native._values.frozen.recent_builds import hash_build
+from dsm_native._values.frozen.recent_builds import RecentBuild
 from dsm_native._values.frozen.sources import Source
 
 _SUFFIX = ".origin.stamps"  # earlier releases ignore this ending among their sources
+_LABELS_MAX, _LABEL_CHARACTERS_MAX, _NAMED_MAX = 400, 120, 3
 
 
 class Origin:
@@ -32,30 +34,61 @@ class Origin:
 
     Args:
         build: The function.
+        location: The absolute path of the file.
         passed: By its absolute path, each source as the program has passed it.
     """
 
-    def __init__(self, build: Callable[[], Any], passed: dict[str, str]) -> None:
-        self._build, self._passed = build, passed
+    def __init__(self, build: Callable[[], Any], location: str, passed: dict[str, str]) -> None:
+        self._build, self._location, self._passed = build, location, passed
         self._code: Fingerprint | None = None
+        self._recent: RecentBuild | None = None
         self._fingerprint: tuple[int, int | None] | None = None
+
+    def _get_recent(self) -> RecentBuild:
+        self._recent = self._recent or RecentBuild(self._build, self._location)
+        return self._recent
 
     @property
     def code(self) -> Fingerprint:
         """The fingerprint of `build`, as of the first use."""
-        self._code = self._code or Fingerprint(self._build)
+        if self._code is None:
+            self._code = Fingerprint(self._build)
+            self._get_recent().remember(self._code)
         return self._code
 
     def hash_code(self) -> tuple[int, int | None]:
         """Return the hashes of the compiled code and of its source, as of the first call."""
-        from dsm_native._values.frozen.syntax import NoSourceError, Sources
-
-        if self._fingerprint is None:
-            portable = None
-            with suppress(NoSourceError, RecursionError):
-                portable = Fingerprint(self._build, hash_code=Sources().hash_code).digest
-            self._fingerprint = self.code.digest, portable
+        self._fingerprint = self._fingerprint or (self.code.digest, self._hash_source())
         return self._fingerprint
+
+    def _hash_source(self, walk: type[Fingerprint] = Fingerprint) -> int | None:
+        from dsm_native._values.frozen.syntax import Sources
+
+        sources = Sources()
+        code = walk(self._build, hash_code=sources.hash_code)
+        return code.digest if sources.is_complete else None
+
+    def list_labels(self) -> str:
+        """Return a line for each variable and definition: a short hash, and its label."""
+        codes: dict[str, int] = {}
+        for label, description in self.code.labeled:
+            label = label.encode("unicode_escape").decode()[:_LABEL_CHARACTERS_MAX]
+            if label in codes or len(codes) < _LABELS_MAX:
+                codes[label] = hash_text(ascii((codes.get(label), description)))
+        return "\n".join(f"{code & 0xFFFF:04x}{label}" for label, code in codes.items())
+
+    def explain_change(self, recorded: str | None) -> str:
+        """Name the differences from a result of `list_labels`."""
+        old, new = (recorded or "").splitlines(), self.list_labels().splitlines()
+        # An argument's description has the numbers of definitions, so it comes last.
+        new.sort(key=lambda it: it[4:].startswith("an argument"))
+        changed = [it[4:] for it in new if it not in old]
+        known = {it[4:] for it in old}
+        names = [it for it in changed if it in known] or changed
+        if recorded is None or not names:
+            return "`build`, or the code or data that it uses, has changed"
+        more = f" and {len(names) - _NAMED_MAX} more" * (len(names) > _NAMED_MAX)
+        return f"{', '.join(names[:_NAMED_MAX])}{more} {'have' if names[1:] else 'has'} changed"
 
     def _get_path(self, source: Source) -> str:
         if (path := self._passed.get(source.path)) is None:  # the log of a database
@@ -84,7 +117,9 @@ class Origin:
 
     def has_same_code(self, file: FrozenFile, recorded: Any, proofs: Proofs) -> bool:
         """Compare with a result of `hash_code`, which may be from another version of Python."""
-        if recorded[0] == (self._code.digest if self._code else hash_build(self._build)):
+        if self._code is None and recorded[0] == self._get_recent().recall():
+            return True
+        if recorded[0] == self.code.digest:
             return True
         if recorded[1] is None:
             return False
@@ -93,6 +128,13 @@ class Origin:
         if is_same := bool(recorded[1] == self.hash_code()[1]):
             proofs.add(proof)
         return is_same
+
+    def accepts_earlier(self, recorded: Any) -> bool:
+        """Compare with a fingerprint of release 0.9.0, or trust one that cannot be computed."""
+        code = CodeFingerprint(self._build)
+        if code.is_extended or recorded[0] == code.digest:
+            return True
+        return recorded[1] is not None and recorded[1] == self._hash_source(CodeFingerprint)
 
     def infer_paths(self, file: FrozenFile, sources: list[Source]) -> list[str | None]:
         """Return the `paths` of a file that has only the absolute ones, or not even those."""
@@ -113,23 +155,33 @@ class Origin:
         return paths
 
     def adopt(self, file: FrozenFile, paths: list[str | None]) -> None:
-        """Record that a file without an origin has this one."""
-        fields = file.code, *self.hash_code(), *paths
+        """Record that a file has this origin, in place of an earlier one or none."""
+        fields = f"{file.code} {self.list_labels()}", *self.hash_code(), *paths
         data = os.fsencode("\0".join("" if it is None else str(it) for it in fields))
         checksum = b"%016x" % hash_bytes(data)
         write_hidden(file.location, _SUFFIX, checksum + data, file.status.st_mode & 0o444)
 
 
 def read_origin(file: FrozenFile) -> dict[str, Any] | None:
-    """Return a dict with the `fingerprint` and the `paths` of a file, or None."""
-    if file.manifest["paths"] is not None:
-        return file.manifest
+    """Return a dict with the `fingerprint`, the `labels` and the `paths` of a file, or None."""
+    manifest = file.manifest
+    if manifest["paths"] is not None and (manifest["labels"] or not manifest["fingerprint"]):
+        return manifest
+    earlier = None if manifest["paths"] is None else manifest
     for data in read_hidden(file.location, _SUFFIX):
-        if data.startswith(b"%016x%d\0" % (hash_bytes(data[16:]), file.code)):
-            _, compiled, portable, *paths = os.fsdecode(data).split("\0")
-            fingerprint = int(compiled), int(portable) if portable else None
-            return {"fingerprint": fingerprint, "paths": [path or None for path in paths]}
-    return None
+        if data.startswith(b"%016x" % hash_bytes(data[16:])) and data.count(b"\0") >= 2:
+            start, compiled, portable, *paths = os.fsdecode(data[16:]).split("\0")
+            code, _, labels = start.partition(" ")
+            if code == str(file.code):
+                origin = {
+                    "fingerprint": (int(compiled), int(portable) if portable else None),
+                    "labels": labels or None,
+                    "paths": [path or None for path in paths],
+                }
+                if labels:
+                    return origin
+                earlier = earlier or origin
+    return earlier
 
 
 def remove_origin(location: str) -> None:

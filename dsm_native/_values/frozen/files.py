@@ -184,13 +184,13 @@ def open_frozen(
     Args:
         path: The frozen file. No other kind of file is ever replaced.
         build: A function without arguments that returns the value. The file is out of date after
-            an edit of it, or of the program's functions, classes and constants that it uses.
+            an edit of it, or of the program's code and settings that it uses.
         sources: The files and directories that `build` reads. The frozen file is out of date if a
             file among them has changed, appeared or vanished, or is passed by another path. The
             modules that define stored classes count without being listed.
-        version: A string that stands for the code of `build` and for the paths of the sources. The
-            file is out of date if it was built with another one. Without `build`, only the
-            `sources` and the `version` that you pass are checked.
+        version: A string that stands for all code and settings, for those modules, and for the
+            paths of the sources. The file is out of date if it was built with another one. Without
+            `build`, only the `sources` and the `version` that you pass are checked.
         attributes: Passed to `freeze` with the result of `build`. A change causes a new build.
         exclude: Passed to `freeze` with the result of `build`. A change causes a new build.
         allow_pickle: Whether the file may hold any instance, and so run any code. Built-in
@@ -301,7 +301,7 @@ class _Request:
 
     def open_or_build(self, build: Callable[[], Any]) -> Any:
         """Return the value, after this process or another one has built a current file."""
-        self._origin = Origin(build, self._sources)
+        self._origin = Origin(build, self._location, self._sources)
         while not (found := self._try_current()):
             if found := self._try_build(build):
                 break
@@ -348,7 +348,7 @@ class _Request:
         if change := change or self._find_code_change(file, origin, proofs):
             self._of_other_code = self._of_other_code or file
             return change
-        if origin is None and self._version is None:
+        if self._version is None and not (origin and origin["labels"]):
             self._origin.adopt(file, list_paths())
         proofs.save(file.count_sources())
         return None
@@ -357,7 +357,7 @@ class _Request:
         self, file: FrozenFile, origin: dict[str, Any] | None, proofs: Proofs
     ) -> str | None:
         manifest = file.manifest
-        if self.allow_pickle and manifest["modules"]:
+        if self.allow_pickle and manifest["modules"] and self._version is None:
             from dsm_native._values.frozen.source_modules import find_module_change
 
             if change := find_module_change(manifest["modules"], proofs):
@@ -368,10 +368,13 @@ class _Request:
 
             if has_newer_code(self._location, manifest["code_changed_ns"]):
                 return "it was built by a process that may have run older code"
-        recorded = origin and origin["fingerprint"]
-        if recorded and not self._origin.has_same_code(file, recorded, proofs):
-            return "`build`, or a function, class or constant that it uses, has changed"
-        return None
+        if origin is None or (recorded := origin["fingerprint"]) is None:
+            return None
+        if origin["labels"] is None:
+            is_same = self._origin.accepts_earlier(recorded)
+        else:
+            is_same = self._origin.has_same_code(file, recorded, proofs)
+        return None if is_same else self._origin.explain_change(origin["labels"])
 
     def _find_spare(self) -> FrozenFile | None:
         if self._foreign is None:
@@ -479,14 +482,16 @@ class _Request:
                 self._check_empty_result(bool(sources))
             origin = self._describe_origin(contents, sources, records)
             environments = update_spares(self._location, draft, self._foreign, origin["modules"])
-            return origin | {"environments": environments, "fingerprint": fingerprint}
+            return origin | code | {"environments": environments}
 
         def read_sources() -> tuple[list[Source], list[Record]]:
             return (found := inspect_sources(self._sources, self._location)), record_sources(found)
 
-        if isinstance(self.listing, Iterator) and id(self.listing) in self._origin.code.mutables:
+        if isinstance(self.listing, Iterator) and id(self.listing) in self._origin.code.ignored:
             raise self._refuse_iterator("`build` uses it too")
-        fingerprint = self._origin.hash_code() if self._version is None else None
+        code: dict[str, Any] = {"fingerprint": None}
+        if self._version is None:
+            code = {"fingerprint": self._origin.hash_code(), "labels": self._origin.list_labels()}
         with (explaining := ExplainingErrors("build", self._path)):
             sources, records = _retry_stale(read_sources)
         write_draft(draft, explaining, build(), self.options, describe)
@@ -534,8 +539,11 @@ class _Request:
                 "%r has changed during the build of %r, so the next open_frozen() builds that file "
                 "again; list no file that `build` writes", source, self._path,
             )  # fmt: skip
-        modules = record_modules(contents.list_globals())
         listed = [path for source in sources for path in source.list_files()]
+        modules = []
+        if self._version is None:
+            modules = record_modules(contents.list_globals())
+            listed += self._origin.code.source_files
         return {
             "version": self._version,
             "sources": records,

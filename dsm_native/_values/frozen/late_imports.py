@@ -27,7 +27,8 @@ class _Walk(Protocol):
     late_files: dict[str, None]
 
     def is_own(self, name: Any, path: str | None) -> bool: ...
-    def describe_module(self, names: dict[str, Any]) -> Any: ...
+    def note_imports(self, code: CodeType) -> None: ...
+    def describe_loaded(self, module: Any, path: str) -> Any: ...
 
 
 def describe_imports(
@@ -50,10 +51,11 @@ def describe_imports(
         if (code := _compile(name, path)) is None:
             continue
         parts.append((name, hash_code(code)))
+        walk.note_imports(code)
         if (module := sys.modules.get(name)) is None:
             _unloaded[path] = code
         elif _unloaded.get(path) is not code and has_changed_since_start(path):
-            parts.append(walk.describe_module(vars(module)))  # it may be older than its file
+            parts.append(walk.describe_loaded(module, path))
         package = name if path.endswith("/__init__.py") else name.rpartition(".")[0]
         pending += _list_modules(summarize(code).imports, package)
     return parts

@@ -91,15 +91,40 @@ def _is_moved(path: str, status: os.stat_result) -> bool:
     return os.stat(parent).st_mtime_ns > status.st_ctime_ns - _TICK_NS
 
 
-def _date_start() -> int:
-    """Return when the program started. A forked process has the code of its parent."""
+def identify_loaders(paths: Iterable[str]) -> tuple[object, object]:
+    """Return a name for this program, and one for the processes that have loaded the same files.
+
+    The second is None if this process has certainly loaded the files that are on the disk. The
+    workers that a server forks after a change have all loaded them, or have all inherited them.
+    """
+    change = max(_date_change(os.path.abspath(it), _LINKS_MAX) for it in paths)
     try:
         process = Stat("self")
     except OSError:
+        return None, None
+    program = _find_program(process)
+    name = program.start_time, program.stack
+    if change > _date_process(process):
+        return name, (os.getpid(), process.start_time)
+    return name, name if change > _date_process(program) else None
+
+
+def _date_start() -> int:
+    """Return when the program started. A forked process has the code of its parent."""
+    try:
+        return _date_process(_find_program(Stat("self")))
+    except OSError:
         return sys.maxsize
+
+
+def _find_program(process: Stat) -> Stat:
     with suppress(OSError):
         while process.is_forked and (parent := Stat(process.parent)).stack == process.stack:
             process = parent
+    return process
+
+
+def _date_process(process: Stat) -> int:
     # The kernel rounds down to a tick, and Python takes longer than one to reach a script.
     ticks = process.start_time + 1
     return time.read_boot_date_ns() + ticks * 10**9 // os.sysconf("SC_CLK_TCK")

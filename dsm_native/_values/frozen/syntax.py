@@ -25,13 +25,25 @@ class NoSourceError(Exception):
 
 
 class Sources:
-    """The parsed files of one fingerprint."""
+    """The parsed files of one fingerprint.
+
+    Attributes:
+        is_complete: False if some code has had no source.
+    """
 
     def __init__(self) -> None:
+        self.is_complete = True
         self._files: dict[str, tuple[ast.Module, list[CodeType]]] = {}
 
     def hash_code(self, code: CodeType) -> int:
-        """Return the hash of a function or a module, or raise NoSourceError."""
+        """Return the hash of a function or a module, or 0 once the result is incomplete."""
+        try:
+            return self._hash_source(code) if self.is_complete else 0
+        except (NoSourceError, RecursionError):
+            self.is_complete = False
+            return 0
+
+    def _hash_source(self, code: CodeType) -> int:
         if code.co_filename not in self._files:
             self._files[code.co_filename] = _parse(code.co_filename)
         tree, compiled = self._files[code.co_filename]
@@ -47,11 +59,32 @@ class Sources:
         return hash_text(_describe(nodes[0], omitted="decorator_list"))
 
 
-def _parse(path: str) -> tuple[ast.Module, list[CodeType]]:
+def parse_file(path: str) -> ast.Module:
+    """Return the tree of a file as it is now, or raise NoSourceError."""
     linecache.checkcache(path)
     try:
         with warnings.catch_warnings(action="ignore"):  # the import has shown them
-            tree = ast.parse("".join(linecache.getlines(path)), path)
+            return ast.parse("".join(linecache.getlines(path)), path)
+    except (SyntaxError, ValueError) as error:
+        raise NoSourceError from error
+
+
+def hash_without_imports(tree: ast.Module) -> int:
+    """Return the hash of a module. A statement that holds only imports does not count."""
+    body = tree.body[ast.get_docstring(tree, clean=False) is not None :]
+    return hash_text(_describe([it for it in body if not _only_imports(it)]))
+
+
+def _only_imports(node: ast.stmt) -> bool:
+    if isinstance(node, ast.If):  # as for `TYPE_CHECKING`
+        return all(map(_only_imports, node.body + node.orelse))
+    return isinstance(node, ast.Import | ast.ImportFrom)
+
+
+def _parse(path: str) -> tuple[ast.Module, list[CodeType]]:
+    tree = parse_file(path)
+    try:
+        with warnings.catch_warnings(action="ignore"):
             return tree, [*_list_code(compile(tree, path, "exec", dont_inherit=True))]
     except (SyntaxError, ValueError) as error:
         raise NoSourceError from error

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import functools
 import inspect
+import signal
 import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from decimal import Decimal
 from fractions import Fraction
 
 import hypothesis
@@ -19,8 +22,9 @@ from processes import environment, eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.caches.cache import call_key
-from dsm_native._store.cache import variants
+from dsm_native._store.cache import memoize, variants
 from dsm_native._store.cache.settings import CacheSettings
+from dsm_native._values.frozen.fingerprint import Fingerprint
 
 calls = []
 
@@ -264,6 +268,55 @@ def test_one_result_can_be_invalidated():
     assert calls == [1, 2, 2, 2]
 
 
+class Cart:
+    """Equal to every cart, although their pickles differ."""
+
+    def __init__(self, loaded=None):
+        self.loaded = loaded
+
+    def __eq__(self, other):
+        return type(other) is Cart
+
+    __hash__ = None
+
+
+@pytest.mark.parametrize(
+    "equal",
+    [
+        [1, 1.0, True, Fraction(1), signal.Signals(1)],
+        [0, -0.0, False],
+        [(1, ["a", 2.0]), (True, ["a", 2])],
+        [Decimal("1.0"), Decimal("1.00")],
+        [{"a": 1, "b": 2}, {"b": 2, "a": 1}],
+        [Cart(), Cart("customer")],
+        [(1,) * 9, (1.0,) * 9],
+    ],
+)
+@pytest.mark.parametrize("key", [None, lambda value: (value,)])
+def test_invalidation_drops_the_results_of_equal_arguments(equal, key):
+    function = dsm.memoize("results", key=key)(kind.__wrapped__)
+    for dropped in equal:
+        [*map(function, equal)]
+        calls.clear()
+        function.cache_invalidate(dropped)
+        [*map(function, equal)]
+        assert len(calls) == len(equal)
+
+
+def test_invalidation_of_simple_arguments_leaves_the_other_results():
+    @dsm.memoize("results")
+    def show(value, factor=1):
+        calls.append(value)
+
+    given = [(2,), (2, 1.0), (3,), ((2, "a"),), ("x" * 300,), (datetime.date(2026, 1, 2),)]
+    for dropped, expected in ((2,), [2, 2]), (((2.0, "a"),), [(2, "a")]):
+        [show(*it) for it in given]
+        calls.clear()
+        show.cache_invalidate(*dropped)
+        [show(*it) for it in given]
+        assert calls == expected
+
+
 def bind_all(a, b=1, /, c=(0.0,), *rest, d=True, **named):
     calls.append(None)
     return repr((a, b, c, rest, d, sorted(named.items())))
@@ -320,6 +373,24 @@ def test_replaced_table_of_handlers_counts_at_once():
     assert (shop := define(source))["price"]() == 1
     exec("RULES = {'a': lambda: 2}", shop)
     assert shop["price"]() == 2
+
+
+def test_setting_counts_when_its_name_is_bound_again_and_not_when_it_changes_in_place():
+    shop = define("@dsm.memoize('results')\ndef price(): return RATES.get('de')", RATES={})
+    prices = [shop["price"]()]
+    for edit in "RATES = {'de': 19}", "RATES['de'] = 20", "RATES = {'de': 21}":
+        exec(edit, shop)
+        prices.append(shop["price"]())
+    assert prices == [None, 19, 19, 21]
+
+
+def test_constant_that_counts_in_part_takes_over_the_results_of_the_whole(monkeypatch):
+    source = "@dsm.memoize('results')\ndef first(): calls.append(1); return RATES[0]"
+    with monkeypatch.context() as patch:  # as release 0.9.0 did
+        patch.setattr(memoize, "Fingerprint", functools.partial(Fingerprint, is_narrow=False))
+        define(source, RATES=(1, 2))["first"]()
+    assert [define(source, RATES=it)["first"]() for it in [(1, 2), (1, 3), (2, 2)]] == [1, 1, 2]
+    assert len(calls) == 2
 
 
 SHOP = """

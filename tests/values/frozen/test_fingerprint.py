@@ -24,7 +24,8 @@ from dsm_native._values.frozen import bytecode, recent_builds
 from dsm_native._values.frozen.fingerprint import Fingerprint
 
 HEADER = """
-import dataclasses, datetime, decimal, enum, functools, pathlib, re, string, types, typing
+import argparse, collections, configparser, dataclasses, datetime, decimal, enum, functools
+import itertools, logging, os, pathlib, re, string, threading, time, types, typing
 def scaled(factor):
     return lambda function: functools.wraps(function)(lambda: factor * function())
 """
@@ -79,6 +80,69 @@ PARTS = [
     "def @(): return dataclasses.fields(@_c)[0].metadata['n'] + $",
     "class @_c: count = 0\ndef @():\n    @_c.count += 1\n    return # + $",
 ]
+# `!` is a number that differs in each run of the program, and does not affect the result.
+CONTAINERS = [
+    "@_t = [#]\ndef @(): return sum(@_t) + $",
+    "@_t = [!, #]\ndef @(): return @_t[-1] + $",
+    "@_t = (!, [#])\ndef @(): return sum(@_t[1]) + $",
+    "@_t = {'a': {'b': #, 'pid': !}}\ndef @(): return @_t['a']['b'] + $",
+    "@_t = {'a': #, 'pid': !}\ndef @(): return @_t.get('a', 0) + @_t.get('b', 0) + $",
+    "@_t = dict.fromkeys({'a', 'b', 'c', 'd'}, #)\ndef @(k='a'): return @_t[k] + $",
+    "@_t = {(#, 'a'), 'b', 'c'}\ndef @(): return sum(it[0] for it in @_t - {*'bc'}) + $",
+    "@_t = {#: 0, 0: 0}\ndef @(): return next(iter(@_t)) + $",
+    "@_t = [#]\n@_t.append(@_t)\ndef @(): return list(@_t)[0] + $",
+    "@_t = collections.Counter(a=#)\ndef @(): return @_t.total() + $",
+    "@_t = collections.deque([#])\ndef @(): return sum(@_t) + $",
+    "@_t = bytearray([#])\ndef @(): return @_t[0] + $",
+    "@_t = [0, #]\ndef @():\n    @_t.sort()\n    return max(@_t) + $",
+    "@_t = {'a': #}\ndef @():\n    t = dict(@_t)\n    t['a'] += $\n    return t['a']",
+    "class @_c: T = {'a': #}\ndef @(): return @_c.T['a'] + $",
+    "@_t = {'a': #, 'n': !}\ndef @():\n    @_t['n'] += 1\n    return dict(@_t)['a'] + $",
+    "@_t = {!: 0}\ndef @(k=-1):\n    if k not in @_t: @_t[k] = #\n    return @_t[k] + $",
+    "@_t = {!: 0}\ndef @(k=-1):\n    t = @_t\n    t[k or 1] = #\n    return @_t[k] + $",
+    "@_t = [!]\ndef @_f(): @_t.append(1)\ndef @(): return @_f() or bool(@_t) * # + $",
+    "def @(k=-1, memo={!: 0}): return memo.setdefault(k, #) + $",
+]
+SETTINGS = [
+    "@_s = argparse.Namespace(n=#, rank=!)\ndef @(): return @_s.n + $",
+    "@_s = argparse.Namespace(n=#, rank=!)\ndef @(): return getattr(@_s, 'n', 0) + $",
+    "@_s = types.SimpleNamespace(n=#)\ndef @(): return vars(@_s)['n'] + $",
+    "class @_c: n: int; t: int\n@_s = dataclasses.dataclass(@_c)(#, !)\n@ = lambda: @_s.n + $",
+    "@_s = collections.namedtuple('S', 'n t')(#, !)\n@ = lambda: @_s.n + $",
+    "@_s = configparser.ConfigParser()\n@_s['a'] = {'n': '#'}\n@ = lambda: int(@_s['a']['n']) + $",
+    "@_m = type(re)('settings')\n@_m.T = {'a': #, 'b': !}\ndef @(): return @_m.T['a'] + $",
+    "@_s = type('S', (), {'__getattr__': {'N': #}.get, '__module__': 'json'})()\n"
+    "@ = lambda: @_s.N + $",
+    "@_l = logging.Logger('', !), threading.Lock(), itertools.count(!)\n"
+    "def @():\n    with @_l[1]: return bool(@_l[0].level + next(@_l[2])) * # + $",
+]
+INSTANCES = [
+    "class @_c:\n    def get(self): return # + $\n@_t = [@_c()]\n"
+    "@ = lambda: sum(it.get() for it in @_t)",
+    "class @_c:\n    def __init__(s, n): s.n = n\n@_t = {@_c(#), @_c(0), @_c(-9)}\n"
+    "@ = lambda: max(it.n for it in @_t) + $",
+    "class @_r:\n    def get(self): return # + $\nclass @_c:\n"
+    "    def __init__(s, r): s.r, s.started = r, !\n    def get(s): return s.r.get()\n"
+    "    def uptime(s): return time.time() - s.started\n@_s = @_c(@_r())\n@ = lambda: @_s.get()",
+    "class @_b:\n    def get(s): return s.n\nclass @_c(@_b):\n"
+    "    def get(s): return super().get() + $\n@_s = @_c()\n@_s.n, @_s.pid = #, !\n@ = @_s.get",
+    "class @_c:\n    def update(s, n): s.n = n\n    def load(s): s.n = 0\n@_t = [@_c()]\n"
+    "@_t[0].update(#)\ndef @():\n    set().update()\n    return sum(it.n for it in @_t) + $",
+    "class @_c:\n    def get(s):\n        s.calls += 1\n        return s.n + $\n@_t = [@_c()]\n"
+    "@_t[0].n, @_t[0].calls = #, !\n@ = lambda: sum(it.get() for it in @_t)",
+    "class @_c:\n    __slots__ = 'n', 'me'\n@_s = @_c()\n@_s.n, @_s.me = #, @_s\n"
+    "@ = lambda: [@_s][0].n + $",
+    "class @_c:\n    t = functools.cached_property(lambda s: os.getpid())\n@_t = [@_c()]\n"
+    "@_t[0].n, @_t[0].t = #, !\n@ = lambda: sum(it.n for it in @_t) + $",
+    "class @_c:\n    T = {}\n    def add(k, f): @_c.T[k] = f\n    def get(s): return s.T['a']()\n"
+    "@_c.add('a', lambda: # + $)\n@ = lambda: @_c().get()",
+    "class @_c:\n    all = [!]\n    def __init__(s): s.all.append(s)\n@ = lambda: @_c() and # + $",
+    "class @_c:\n    def get(s): return s.n + $ if s.n else s.again()\n@_s = @_c()\n"
+    "@_s.n, @_s.again, @_s.pid = #, @_s.get, !\n@ = @_s.get",
+    "class @_c(threading.Thread):\n    def get(s): return s.n + $\n@_t = [@_c(name=str(!))]\n"
+    "@_t[0].n = #\n@ = lambda: sum(it.get() for it in @_t)",
+]
+PARTS += CONTAINERS + SETTINGS + INSTANCES
 COUNT = 5
 PART = st.tuples(st.sampled_from(PARTS), st.integers(1, 3), st.sets(st.integers(1, COUNT - 1)))
 EDIT = st.tuples(st.integers(0, COUNT - 1), PART | st.integers(1, 3) | st.none())
@@ -94,6 +158,7 @@ def write_program(parts, comments):
     for index, (template, number, _) in reversed([*enumerate(parts)]):
         uses = " + ".join(["0", *(f"7 * p{other}()" for other in list_used(parts, index))])
         text = template.replace("#", str(number)).replace("$", uses).replace("@", f"p{index}")
+        text = text.replace("!", "time.monotonic_ns()")
         lines += ["# a comment\n" * comments, text]
     return "\n".join([*lines, "def main():\n    runs.append(1)\n    return [p0()]"])
 
@@ -145,7 +210,7 @@ def test_each_kind_of_definition_counts_only_where_it_is_reached(shared, templat
 
 
 @hypothesis.settings(
-    max_examples=25, derandomize=True, deadline=None, suppress_health_check=hypothesis.HealthCheck
+    max_examples=40, derandomize=True, deadline=None, suppress_health_check=hypothesis.HealthCheck
 )
 @hypothesis.given(st.lists(PART, min_size=COUNT, max_size=COUNT), st.lists(EDIT, min_size=3))
 def test_result_of_an_edited_program_equals_that_of_a_fresh_run(shared, parts, edits):
@@ -166,7 +231,11 @@ def hash_main(source):
         ("def main(): return 1", "def main(): return '0x1'", False),
         ("def main():\n class A: pass", "\n\ndef main():\n class A: pass", True),
         ("n = 1\ndef main(it): return it.n", "n = 2\ndef main(it): return it.n", True),
-        ("n = [1]\ndef main(): return n", "n = [2]\ndef main(): return n", True),
+        ("n = [1]\ndef main(): return n", "n = [1.0]\ndef main(): return n", False),
+        ("n = [[1], []]\nmain = lambda: n", "n = [[], [1]]\nmain = lambda: n", False),
+        ("n = {1: 0, 2: 0}\nmain = lambda: n", "n = {2: 0, 1: 0}\nmain = lambda: n", False),
+        ("n = [[1]] * 2\nmain = lambda: n", "n = [[1], [1]]\nmain = lambda: n", True),
+        ("n = {}\nmain = lambda: n.get('a')", "n = {'a': 0}\nmain = lambda: n.get('a')", False),
         ("from math import sin as main", "from math import cos as main", False),
         ("import json as m\nmain = lambda: m", "import pickle as m\nmain = lambda: m", False),
     ],
@@ -284,21 +353,6 @@ def test_replaced_handler_causes_a_build_in_the_same_process():
         assert [dsm.open_frozen("t", build=program.main) for _ in range(2)] == [[number + 1]] * 2
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        "state.append(Report())",
-        "state.append(Report().show)",
-        "state.append((lambda start: lambda: start)(1.5))",
-        "data.transforms = [Report(), Report, Report.show]",
-    ],
-)
-def test_objects_that_a_run_has_stored_do_not_count(change):
-    source = "class Report:\n def show(self): pass\nclass Data: pass\nstate, data = [], Data()\n"
-    source += "def main(): return state, data\n"
-    assert hash_main(source) == hash_main(source + change)
-
-
 def test_code_that_an_object_of_a_library_holds_does_not_count():
     source = "import logging\nlog = logging.Logger('')\nlog.addFilter(lambda _: #)\n"
     source += "def main(): log.info('')"
@@ -361,7 +415,7 @@ def test_other_version_of_python_keeps_the_file_if_the_source_matches(
 
 
 def test_only_the_folders_of_installers_mark_a_library():
-    from dsm_native._values.frozen.fingerprint import is_installed
+    from dsm_native._values.frozen.program import is_installed
 
     folders = "site-packages", "dist-packages", "dist-packer", "my-site-packages"
     found = [is_installed("shop", f"/srv/{folder}/shop.py") for folder in folders]

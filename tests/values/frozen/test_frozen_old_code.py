@@ -21,7 +21,7 @@ import library
 
 def build():
     print("built", end=" ")
-    price = library.Price()
+    price = sys.modules["library"].Price()  # which no fingerprint sees
     return [price if sys.argv[1] == "stored" else price.amount]
 
 sources = {"file": ["current/library.py"], "folder": "current", "stored": []}[sys.argv[1]]
@@ -30,7 +30,7 @@ for request in sys.stdin:
     if request == "reload\\n":
         importlib.reload(library)
     if request != "fork\\n" or os.fork() == 0:
-        options = {"sources": sources, "version": "1", "allow_pickle": True}
+        options = {"sources": sources, "version": "1" if sources else None, "allow_pickle": True}
         (price,) = dsm.open_frozen("prices", build=build, **options)
         print(getattr(price, "amount", price), flush=True)
         if request == "fork\\n":

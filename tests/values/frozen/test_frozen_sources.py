@@ -439,7 +439,7 @@ def test_process_that_outlives_an_upgrade_does_not_save_old_instances_as_current
     ("build", "error"), [(list, dsm.UsageError), (lambda: os.listdir("raw"), FileNotFoundError)]
 )
 def test_failed_or_empty_build_after_an_upgrade_raises_and_leaves_the_file(build, error, stream):
-    options = {"stream": stream, "version": "1"}
+    options = {"stream": stream}
     is_word_built(lambda word: [word], **options)
     install(base="pass  # a comment")
     forget_library()

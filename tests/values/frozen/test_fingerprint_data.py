@@ -1,0 +1,306 @@
+"""A fingerprint covers plain data and the classes that libraries build, and no live object."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import sys
+import types
+import weakref
+from pathlib import Path
+
+import pytest
+from processes import run
+
+import dsm_native as dsm
+from dsm_native._values.frozen.contents import _READERS
+from dsm_native._values.frozen.file_origins import Origin
+from dsm_native._values.frozen.fingerprint import CodeFingerprint, Fingerprint
+from dsm_native._values.frozen.plain_data import READABLE
+
+MODULES = "generated", "models", "rates"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    yield
+    for name in MODULES:
+        sys.modules.pop(name, None)
+
+
+def load(source):
+    module = sys.modules["generated"] = types.ModuleType("generated")
+    module.runs, module.dsm = [], dsm
+    exec(source, vars(module))
+    return module
+
+
+def hash_it(source, **options):
+    code = Fingerprint(load(f"{source}\ndef main(): return it").main, **options)
+    assert "unreadable" not in ascii(code.labeled)
+    return code.digest
+
+
+@pytest.mark.parametrize(
+    ("library", "source"),
+    [
+        ("array", "it = array.array('d', [#])"),
+        ("collections", "it = collections.ChainMap({}, {'a': #})"),
+        ("collections", "it = collections.defaultdict(list, a=[#])"),
+        ("collections", "class C(dict): pass\nit = C()\nit.n = #"),
+        ("collections", "class C(str): pass\nit = C()\nit.n = #"),
+        ("collections", "it = [2**70 + #]"),
+        ("dsm_native", "it = dsm.freeze({'a': [{'b': #}], 'c': {1, 'a'}})"),
+        ("numpy", "it = numpy.array([0, #])"),
+        ("numpy", "it = numpy.zeros(2).reshape(#, -1)"),
+        ("numpy", "it = (numpy.eye(4) * #)[::2, ::-1]"),
+        ("numpy", "it = numpy.array([[#], None], object)"),
+        ("numpy", "it = numpy.array([(1, #)], numpy.dtype('u1,f8', align=True))"),
+        ("numpy", "it = numpy.array('2020-0#', 'M8[D]')"),
+        ("numpy", "it = numpy.ma.array([0, 0], mask=[True, # == 1])"),
+        ("numpy", "it = dsm.freeze(numpy.full(50_000, #))"),
+        ("pandas", "it = pandas.DataFrame({'a': [#], 'b': ['x']})"),
+        ("pandas", "it = pandas.DataFrame({'a': [1], 'b': ['#']})"),
+        ("pandas", "it = pandas.DataFrame({'#': [1]})"),
+        ("pandas", "it = pandas.DataFrame({'a': [1], 'b': [#], 'c': 0}).set_index(['a', 'b'])"),
+        ("pandas", "it = pandas.Series(['#'], dtype='category')"),
+        ("pandas", "it = pandas.Series([None, #], dtype='Int64')"),
+        ("pandas", "it = pandas.date_range('2020-0#', periods=2, tz='UTC')"),
+        ("polars", "it = polars.DataFrame({'a': [#], 'b': ['x']})"),
+        ("polars", "it = polars.Series([None, '#'])"),
+        ("pyarrow", "it = pyarrow.table({'a': [#]})"),
+        ("scipy.sparse", "it = scipy.sparse.csr_array([[0, #]])"),
+        ("torch", "it = torch.tensor([[0, #]], dtype=torch.bfloat16).T"),
+        ("torch", "it = torch.nn.Linear(1, 1, False)\ntorch.nn.init.constant_(it.weight, #)"),
+        ("pydantic", "class C(pydantic.BaseModel): n: int\nit = C(n=#)"),
+        ("pydantic", "class C(pydantic.BaseModel): n: int = #\nit = pydantic.TypeAdapter(list[C])"),
+        ("flask", "app = flask.Flask('a')\napp.config['N'] = #\nit = lambda: app.config['N']"),
+        ("wrapt", "call = wrapt.decorator(lambda f, *_: f())\nit = call(call(lambda: #))"),
+        ("wrapt", "it = wrapt.decorator(lambda *_: #)(print)"),
+    ],
+)
+def test_data_counts_by_value(library, source):
+    pytest.importorskip(library)
+    first, same, other = (hash_it(f"import {library}\n{source}".replace("#", it)) for it in "112")
+    assert first == same != other
+
+
+def test_each_readable_class_has_a_reader():
+    assert {(package, it) for package in READABLE for it in READABLE[package]} == {*_READERS}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "it = dsm.zeros(50_000)\nit[0] = #",
+        "it = {'counts': dsm.zeros(3)[1:]}\nit['counts'][0] = #",
+        "import mmap\nit = mmap.mmap(-1, 9)\nit[0] = #",
+        "import queue\nit = queue.Queue(#)",
+        "import random\nit = random.Random(#)",
+        "import io\nfile = io.StringIO()\nfile.n = #\nit = lambda: file.n",
+        "import threading\nclass C(threading.local): pass\nit = C()\nit.n = #",
+        "import numpy\ncounts = numpy.full(2, #)\ndef it(n): counts[n] += 1; return counts.sum()",
+    ],
+)
+def test_live_or_changed_object_does_not_count(source):
+    pytest.importorskip("numpy")
+    assert hash_it(source.replace("#", "1")) == hash_it(source.replace("#", "2"))
+
+
+@pytest.mark.parametrize("opening", ["numpy.load('a.npy', 'r')[1:]", "dsm.open_frozen('a.frozen')"])
+def test_mapped_file_counts_without_being_read(opening):
+    numpy = pytest.importorskip("numpy")
+    digests = []
+    for time_ns in 1, None, 2:
+        if time_ns:
+            numpy.save("a.npy", numpy.zeros(9))
+            os.utime("a.npy", ns=(time_ns, time_ns))
+            dsm.save_frozen("a.frozen", [0])
+        digests.append(hash_it(f"import numpy\nit = {opening}"))
+    assert digests[0] == digests[1] != digests[2]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "it = [*range(5000)]",
+        "it = dict.fromkeys(range(5000))",
+        "it = [[0] * 9 for _ in range(2000)]",
+    ],
+)
+def test_large_container_counts_by_its_length_and_a_sample_only_with_a_limit(source):
+    edits = "", "\nit[1] = 7", "\nit[0] = 7", "\ndel it[len(it) - 1]"
+    sampled = [hash_it(source + edit, limit=4000) for edit in edits]
+    assert (sampled[0] == sampled[1], len({*sampled})) == (True, 3)
+    assert len({hash_it(source + edit) for edit in edits}) == 4
+
+
+def test_setting_beside_a_large_container_counts():
+    source = "it = {'words': [*range(5000)], 'rates': [#, 0], **dict.fromkeys(range(500))}"
+    assert len({hash_it(source.replace("#", it), limit=4000) for it in "12"}) == 2
+
+
+@pytest.mark.parametrize(
+    "link",
+    [
+        "[it]",
+        "(it,)",
+        "[it, it]",
+        "types.SimpleNamespace(next=it)",
+        "Frozen(it)",
+        "collections.deque([it])",
+    ],
+)
+def test_deep_data_counts_without_recursion(link):
+    source = "import collections, dataclasses, types\nit = #\n"
+    source += "Frozen = dataclasses.make_dataclass('Frozen', ['next'], frozen=True)\n"
+    source += f"for _ in range(1500): it = {link}"
+    first, same, other = (hash_it(source.replace("#", it)) for it in "112")
+    assert first == same != other
+
+
+def test_only_an_attribute_in_capitals_runs_code_and_its_error_is_ignored():
+    program = load(
+        "class Settings:\n def __getattr__(self, name): runs.append(name); raise KeyError\n"
+        " rate = property(lambda self: runs.append('rate'))\n"
+        "it = Settings()\ndef main(): return [1] or [it.VAT, it.vat, it.rate]\n"
+        "def other(): return it.VAT, it.vat, it.rate"
+    )
+    Fingerprint(program.other)
+    assert {*program.runs} == {"VAT"}
+
+
+def test_object_that_fails_as_it_is_read_raises_nothing():
+    program = load(
+        "import decimal\nclass Odd(decimal.Decimal):\n def __str__(self): raise OSError\n"
+        "view = memoryview(b'')\nview.release()\nit = [Odd(), view, N := 1]\n"
+        "def main(): return [len(it)]"
+    )
+    assert dsm.open_frozen("t", build=program.main) == [3]
+
+
+def test_data_is_read_again_only_for_another_object_or_function():
+    source = "def bump(counts): counts.append(1)\ndef main(): bump(runs); return [sum(N)]"
+    program = load(f"N = [1]\n{source}")
+    for edit, expected, builds in (
+        ("", 1, 1),
+        ("N[0] = 2", 1, 1),
+        (source, 2, 2),
+        ("N = [3]", 3, 3),
+    ):
+        exec(edit, vars(program))
+        assert (dsm.open_frozen("t", build=program.main), len(program.runs)) == ([expected], builds)
+
+
+def test_opening_keeps_no_large_data_alive():
+    program = load("class Row: pass\nrows = [Row(), *range(50_000)]\nmain = lambda: [len(rows)]")
+    reference = weakref.ref(program.rows[0])
+    dsm.open_frozen("t", build=program.main)
+    del program.rows
+    assert reference() is None
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "label"),
+    [
+        ("RANK = 1", "RANK = 2", "the global `RANK`"),
+        ("'de': 1", "'de': 2", "the global `RATES['de']`"),
+        ("return 1", "return 2", "the function `shipping`"),
+        ("FEE = 1", "FEE = 2", "the attribute `Cart.FEE`"),
+    ],
+)
+def test_log_names_what_has_changed(caplog, old, new, label):
+    source = "RANK = 1\nRATES = {'de': 1}\nclass Cart: FEE = 1\ndef shipping(): return 1\n"
+    source += "def main(): return [RANK, RATES['de'], shipping(), Cart.FEE]"
+    dsm.open_frozen("t", build=load(source).main)
+    with caplog.at_level(logging.INFO, "dsm_native"):
+        dsm.open_frozen("t", build=load(source.replace(old, new)).main)
+    assert caplog.messages[0].endswith(f"because {label} has changed")
+
+
+@pytest.mark.parametrize("rates", ["[%d]", "[%d, lambda: 0]"])
+def test_earlier_fingerprint_that_covered_less_is_accepted_once(monkeypatch, rates):
+    source = f"RATES = {rates}\ndef main():\n runs.append(1)\n return RATES[:1]"
+    # The digest of a table with code is no longer known.
+    digest = CodeFingerprint(load(source % 1).main).digest + ("lambda" in rates)
+    with monkeypatch.context() as patch:
+        patch.setattr(Origin, "hash_code", lambda _: (digest, None))
+        patch.setattr(Origin, "list_labels", lambda _: None)
+        dsm.open_frozen("t", build=load(source % 1).main)
+    for rate, builds in (1, 0), (1, 0), (2, 1):
+        program = load(source % rate)
+        assert (dsm.open_frozen("t", build=program.main), len(program.runs)) == ([rate], builds)
+
+
+def test_version_replaces_the_modules_of_stored_classes():
+    for text, version, builds in ("", "1", 1), ("N = 1", "1", 0), ("N = 1", "2", 1):
+        Path("models.py").write_text(f"class Row: pass\n{text}")
+        sys.modules.pop("models", None)
+        program = load("import models\ndef main(): runs.append(1); return [models.Row()]")
+        dsm.open_frozen("t", build=program.main, version=version, allow_pickle=True)
+        assert len(program.runs) == builds
+
+
+MODEL = """
+import pydantic, typing
+from rates import LIMIT, Price, clean
+
+class Line(pydantic.BaseModel):
+    price: Price
+    count: int = pydantic.Field(1, le=LIMIT)
+    text: typing.Annotated[str, pydantic.AfterValidator(clean)]
+
+class Order(pydantic.BaseModel):
+    lines: "list[Line]"
+"""
+RATES = """
+import pydantic, typing
+LIMIT, UNUSED, Price = 5, 0, typing.Annotated[int, pydantic.Field(gt=3)]
+def clean(text): return text.strip()
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_same"),
+    [
+        ("\nclass Line", "# A comment.\nimport os\nclass Line", True),
+        ("5, 0", "5, 1", True),
+        ("Field(1", "Field(2", False),
+        ("5, 0", "6, 0", False),
+        ("gt=3", "gt=4", False),
+        ("strip", "lower", False),
+    ],
+)
+def test_built_class_counts_by_its_module_and_by_the_names_in_its_body(old, new, is_same):
+    pytest.importorskip("pydantic")
+    digests = []
+    for edit in (old, old), (old, new):
+        for name, text in ("models", MODEL), ("rates", RATES):
+            Path(f"{name}.py").write_text(text.replace(*edit))
+            sys.modules.pop(name, None)
+        importlib.invalidate_caches()
+        digests.append(hash_it("from models import Order as it"))
+    assert (digests[0] == digests[1]) == is_same
+
+
+def test_class_that_is_older_than_its_source_stores_no_result_for_the_new_one(shared):
+    pytest.importorskip("pydantic")
+    source = "import pydantic\nclass Rate(pydantic.BaseModel):\n    n: int = %d\n"
+    Path("models.py").write_text(source % 1)
+    script = f"""
+import sys, time, pathlib
+sys.path.insert(0, {os.getcwd()!r})
+sys.dont_write_bytecode = True
+import models, dsm_native as dsm
+if text := %r:
+    pathlib.Path(models.__file__).write_text(text)
+def rate(): return models.Rate().n
+print(dsm.memoize("late", cluster={shared.name!r})(rate)())
+print(dsm.open_frozen({os.path.abspath("t")!r}, build=lambda: [rate()])[0])
+"""
+    found = [run(script % text).stdout.split() for text in (source % 22, "")]
+    assert found == [["1", "1"], ["22", "22"]]
