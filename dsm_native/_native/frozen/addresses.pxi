@@ -37,7 +37,7 @@ cdef extern from "Python.h":
     int count_trailing_zeros "__builtin_ctzll"(uint64_t word) noexcept
 
 cdef extern from "<sys/mman.h>":
-    enum: MREMAP_FIXED, MREMAP_MAYMOVE
+    int MOVE_TO_ADDRESS "(MREMAP_MAYMOVE | MREMAP_FIXED)"
     void *map_memory "mmap"(void *, size_t, int, int, int, long) noexcept
     void *mremap(void *, size_t, size_t, int, ...) noexcept
 
@@ -48,17 +48,21 @@ cdef enum:
     WAITING_CHUNKS = 8  # that may become empty soon, and so retain their free pages
     PAUSED_VIEWS = 1 << 20  # between two searches of a range that has no free page
 
+cdef uint64_t ALL_PAGES = <uint64_t>-1
+
 cdef struct Chunk:
+    uint64_t mapped  # a bit for each page
     uint64_t used  # a bit for each page that has a user, or that is reserved for a lane
-    uint64_t freed  # a bit for each unused page that the kernel has not got back
+    uint64_t freed  # a bit for each unused page that still has its memory
     uint16_t users[CHUNK_PAGES]  # the views in each page, and its lane
 
 cdef struct ViewRange:
-    size_t start, view_bytes, page_bits, chunk_bytes
+    size_t start, page_bits
     size_t cursors[LANES]  # the address of a lane's view, or of its next one if it is idle
     size_t ends[LANES]  # of their pages
     unsigned idle, turn  # a bit for each lane; the counter of the lanes that leave a view behind
-    size_t current, spare, pause  # an index of `chunks`; the address of an empty chunk, or 0
+    size_t current, pause  # an index of `chunks`; the views until the next search for a page
+    void *spare  # the pages of an empty chunk, or NULL
     uint64_t reserved  # the remaining pages of the current chunk
     size_t waiting[WAITING_CHUNKS]
     unsigned waiting_count
@@ -67,73 +71,111 @@ cdef struct ViewRange:
 cdef ViewRange views
 
 
-cdef void *map_chunk(size_t address) noexcept:
-    return map_memory(<void *>address, views.chunk_bytes, PROT_READ | PROT_WRITE,
-                      MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)
+# Consecutive pages of a chunk.
+cdef struct Pages:
+    uint64_t bits
+    void *start
+    size_t length
 
 
-cdef Chunk *create_chunk(size_t address) noexcept:
-    cdef size_t size = views.chunk_bytes
-    cdef void *memory = map_chunk(address)
-    cdef Chunk *chunk = NULL
-    if <size_t>memory == address and views.spare:  # moving its pages saves a fault for each
-        if mremap(<void *>views.spare, size, size, MREMAP_MAYMOVE | MREMAP_FIXED, memory) != memory:
-            munmap(<void *>views.spare, size)
-            address = 0
-        views.spare = 0
-    if <size_t>memory == address:
-        chunk = <Chunk *>calloc(1, sizeof(Chunk))
-    if chunk == NULL and memory != MAP_FAILED:
-        munmap(memory, size)
-    return chunk
+cdef Pages pop_pages(size_t index, uint64_t *bits) noexcept:
+    # Removes the lowest consecutive bits, of which there must be some.
+    cdef uint64_t run = bits[0] & ~(bits[0] + (bits[0] & -bits[0]))
+    cdef size_t page = index * CHUNK_PAGES + count_trailing_zeros(run)
+    bits[0] ^= run
+    return Pages(run, <void *>(views.start + (page << views.page_bits)),
+                 <size_t>count_ones(run) << views.page_bits)
+
+
+cdef bint map_pages(Pages pages) noexcept:
+    cdef void *spare = views.spare
+    cdef void *memory = map_memory(pages.start, pages.length, PROT_READ | PROT_WRITE,
+                                   MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)
+    if memory == pages.start:
+        if spare == NULL or pages.bits != ALL_PAGES:
+            return True
+        views.spare = NULL  # moving its pages saves a fault for each
+        if mremap(spare, pages.length, pages.length, MOVE_TO_ADDRESS, memory) == memory:
+            return True
+        munmap(spare, pages.length)
+    if memory != MAP_FAILED:
+        munmap(memory, pages.length)
+    return False
+
+
+cdef uint64_t reserve_chunk(size_t index) noexcept:
+    # Returns the bits of the pages that it has reserved.
+    if views.chunks[index] == NULL:
+        views.chunks[index] = <Chunk *>calloc(1, sizeof(Chunk))
+    cdef Chunk *chunk = views.chunks[index]
+    if chunk == NULL:
+        return 0
+    cdef uint64_t missing = ~chunk.mapped
+    cdef Pages pages
+    while missing:
+        pages = pop_pages(index, &missing)
+        if map_pages(pages):
+            chunk.mapped |= pages.bits
+    cdef uint64_t reserved = chunk.mapped & ~chunk.used
+    chunk.used, chunk.freed = chunk.mapped, 0
+    if chunk.used == 0:
+        release_pages(index)
+    return reserved
 
 
 cdef size_t take_page() noexcept:
     # Returns the address of the next free page, which has its lane as a user, or 0.
-    cdef size_t index
-    cdef Chunk *chunk
+    cdef size_t page
     for _ in range(RANGE_CHUNKS):
         if views.reserved:
-            index = count_trailing_zeros(views.reserved)
+            page = views.current * CHUNK_PAGES + count_trailing_zeros(views.reserved)
             views.reserved &= views.reserved - 1
-            views.chunks[views.current].users[index] = 1
-            return views.start + views.current * views.chunk_bytes + (index << views.page_bits)
-        views.current = index = (views.current + 1) % RANGE_CHUNKS
-        if views.chunks[index] == NULL:
-            views.chunks[index] = create_chunk(views.start + index * views.chunk_bytes)
-        chunk = views.chunks[index]
-        if chunk != NULL:
-            views.reserved, chunk.used, chunk.freed = ~chunk.used, <uint64_t>-1, 0
+            find_users(page)[0] = 1
+            return views.start + (page << views.page_bits)
+        views.current = (views.current + 1) % RANGE_CHUNKS
+        views.reserved = reserve_chunk(views.current)
     views.pause = PAUSED_VIEWS
     return 0
 
 
-cdef void discard_freed_pages(size_t index) noexcept:
+cdef void release_pages(size_t index) noexcept:
+    # The pages between two used ones stay mapped, because a process can have only so many mappings.
     cdef Chunk *chunk = views.chunks[index]
-    cdef uint64_t run
-    while chunk != NULL and chunk.freed:
-        run = chunk.freed & ~(chunk.freed + (chunk.freed & -chunk.freed))
-        chunk.freed ^= run
-        madvise(<void *>(views.start + index * views.chunk_bytes
-                         + (<size_t>count_trailing_zeros(run) << views.page_bits)),
-                <size_t>count_ones(run) << views.page_bits, MADV_DONTNEED)
+    cdef Pages pages
+    if chunk == NULL:
+        return
+    cdef uint64_t used = chunk.used
+    cdef uint64_t inside = (used | -used) & ALL_PAGES >> count_leading_zeros(used | 1)
+    cdef uint64_t outside = chunk.mapped & ~inside
+    chunk.mapped &= inside
+    chunk.freed &= inside
+    while outside:
+        pages = pop_pages(index, &outside)
+        if pages.bits == ALL_PAGES and views.spare == NULL:
+            views.spare = pages.start
+        else:
+            munmap(pages.start, pages.length)
+    while chunk.freed:
+        pages = pop_pages(index, &chunk.freed)
+        madvise(pages.start, pages.length, MADV_DONTNEED)
+    if used == 0:
+        views.chunks[index] = NULL
+        free(chunk)
 
 
 cdef void free_page(size_t index, uint64_t bit) noexcept:
     cdef Chunk *chunk = views.chunks[index]
     cdef size_t *oldest = &views.waiting[views.waiting_count % WAITING_CHUNKS]
+    cdef bint is_waiting = chunk.freed != 0
     chunk.used ^= bit
+    chunk.freed |= bit
     if chunk.used == 0:
-        if views.spare:
-            munmap(<void *>views.spare, views.chunk_bytes)
-        views.spare, views.chunks[index] = views.start + index * views.chunk_bytes, NULL
-        free(chunk)
-        return
-    if chunk.freed == 0:
-        discard_freed_pages(oldest[0])
+        release_pages(index)
+    elif not is_waiting:
+        if oldest[0] != index:
+            release_pages(oldest[0])
         oldest[0] = index
         views.waiting_count += 1
-    chunk.freed |= bit
 
 
 cdef inline uint16_t *find_users(size_t page) noexcept:
@@ -159,8 +201,8 @@ cdef PyObject *allocate_view(void *kind, Py_ssize_t count) noexcept:
     else:
         views.turn += 1
         lane = views.turn % LANES
-        address = views.cursors[lane] + views.view_bytes
-    if address + views.view_bytes > views.ends[lane]:
+        address = views.cursors[lane] + sizeof(View)
+    if address + sizeof(View) > views.ends[lane]:
         address = 0 if views.pause else take_page()
         if address == 0:
             views.pause -= 1
@@ -171,15 +213,14 @@ cdef PyObject *allocate_view(void *kind, Py_ssize_t count) noexcept:
     views.cursors[lane] = address
     views.idle &= ~(1 << lane)
     find_users((address - views.start) >> views.page_bits)[0] += 1
-    return dsm_start_object(memset(<void *>address, 0, views.view_bytes), kind)
+    return dsm_start_object(memset(<void *>address, 0, sizeof(View)), kind)
 
 
 cdef void free_view(void *view) noexcept:
     cdef size_t address = <size_t>view
     cdef unsigned lane
-    cdef size_t offset = address - views.start
-    if not HAS_GIL or offset >= RANGE_CHUNKS * views.chunk_bytes or (
-            views.chunks[(offset >> views.page_bits) // CHUNK_PAGES] == NULL):
+    cdef size_t page = (address - views.start) >> views.page_bits, index = page // CHUNK_PAGES
+    if index >= RANGE_CHUNKS or views.chunks[index] == NULL or find_users(page)[0] == 0:
         dsm_free_view_later(view)
         return
     for lane in range(LANES):
@@ -191,13 +232,12 @@ cdef void free_view(void *view) noexcept:
 
 
 cdef int prevent_reuse(tuple kinds) except -1:
-    views.view_bytes, views.idle = (<object>View).__basicsize__, (1 << LANES) - 1
+    views.idle = (1 << LANES) - 1
     views.page_bits = count_trailing_zeros(mmap.PAGESIZE)
-    views.chunk_bytes = CHUNK_PAGES * mmap.PAGESIZE
     # Linux places other mappings next to this library, and so far from half of its address.
-    views.start = <size_t>&views // 2 // views.chunk_bytes * views.chunk_bytes
+    views.start = <size_t>&views >> views.page_bits + 1 << views.page_bits
     for kind in kinds:
-        if kind.__basicsize__ != views.view_bytes:
+        if kind.__basicsize__ != sizeof(View):
             raise SystemError(f"a {kind.__name__} must have the size of other views")
         dsm_set_allocator(kind, <void *>allocate_view, <void *>free_view)
     return 0

@@ -47,10 +47,10 @@ def test_memory_of_views_is_released_and_isolated_views_hold_only_their_pages():
 import psutil, dsm_native as dsm
 table = dsm.freeze([[0]] * 100_000)
 def measure():
-    return psutil.Process().memory_info().rss >> 20
+    return psutil.Process().memory_info().vms >> 20
 before, isolated = measure(), []
 for _ in range(10):
-    isolated += [*table][::5000]
+    isolated += [*table][::2000]
 for _ in range(50):
     sum(map(len, table))
 print(measure() - before, all(view == [0] for view in isolated))
