@@ -1,7 +1,8 @@
 """A map whose items take 1 ms and log a line each, against the standard forked pool.
 
 The time includes the handling of the last record. A busy program computes in Python until the map
-is ready. The lines go to a rotating file, or to a file in place of the terminal.
+is ready, and a threaded one does that in a second thread until the map has returned. The lines
+go to a rotating file, or to a file in place of the terminal.
 """
 
 import contextlib
@@ -13,6 +14,7 @@ import multiprocessing
 import os
 import statistics
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 
@@ -21,12 +23,13 @@ from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 
 LIBRARIES = "logging", "pythonjsonlogger", "structlog", "loguru", "rich", "tqdm"
-ROWS = {(name, how): f"worker_logs_{name}_{how}" for name in LIBRARIES for how in ("idle", "busy")}
+PROGRAMS = "idle", "busy", "threaded"
+ROWS = {(name, how): f"worker_logs_{name}_{how}" for name in LIBRARIES for how in PROGRAMS}
 TARGETS = tuple(
     Target(row, f"map of 1 ms items that log through {name}, {how} program / Pool", 1.2, 1.1)
     for (name, how), row in ROWS.items()
 )
-ITEM_S, ITEMS_PER_WORKER, FILE_BYTES = 0.001, 250, 1 << 30
+ITEM_S, ITEMS_PER_WORKER, FILE_BYTES = 0.001, 500, 1 << 30
 
 log: Callable[[str], object] = logging.info  # the forked workers inherit it
 
@@ -82,13 +85,22 @@ def work(number: int) -> None:
     log(f"item {number} is done")
 
 
-def time_map(module, is_busy: bool, per_worker: int) -> float:
-    workers = min(len(os.sched_getaffinity(0)), 4)
-    with module.get_context("fork").Pool(workers) as pool:
+def compute_until(is_done: Callable[[], bool]) -> None:
+    while not is_done():
+        sum(number * number for number in range(20_000))
+
+
+def time_map(module, how: str, per_worker: int) -> float:
+    workers, has_returned = min(len(os.sched_getaffinity(0)), 4), threading.Event()
+    with module.get_context("fork").Pool(workers) as pool, contextlib.ExitStack() as stack:
         pool.map(work, range(workers))
+        if how == "threaded":
+            (thread := threading.Thread(target=compute_until, args=[has_returned.is_set])).start()
+            stack.callback(thread.join)
+            stack.callback(has_returned.set)
         start, job = time.perf_counter(), pool.map_async(work, range(workers * per_worker))
-        while is_busy and not job.ready():
-            sum(number * number for number in range(20_000))
+        if how == "busy":
+            compute_until(job.ready)
         job.get()
         return time.perf_counter() - start
 
@@ -103,7 +115,7 @@ def measure(quick: bool) -> Findings:
         with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
             log = configure(library, f"{folder}/log", stack)
             per_worker = 5 if quick else ITEMS_PER_WORKER
-            run = functools.partial(time_map, is_busy=how == "busy", per_worker=per_worker)
+            run = functools.partial(time_map, how=how, per_worker=per_worker)
             rounds = [(run(dsm_native.mp), run(multiprocessing)) for _ in range(1 if quick else 3)]
         ours, theirs = map(list, zip(*rounds, strict=True))
         note = "ours {:.3g} s, Pool {:.3g} s".format(*map(statistics.median, (ours, theirs)))

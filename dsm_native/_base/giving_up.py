@@ -37,7 +37,7 @@ def _has_timed_out(future: Any) -> bool:
 
 
 def _is_stalled(future: Any) -> bool:
-    ahead = getattr(future, "_list_ahead", list)()  # an actor runs its calls in order
+    ahead: list[Any] = getattr(future, "_list_ahead", list)()  # an actor runs its calls in order
     return any(_has_timed_out(one) and not one.done() for one in (future, *ahead))
 
 

@@ -26,6 +26,7 @@ from typing import Any
 
 from dsm_native._base import exit_steps, threads
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.log_batches import flush_lines
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.sockets import open_pair, open_socket
 from dsm_native._native import steady_time as time
@@ -56,13 +57,13 @@ def _is_same_user(connection: socket.socket) -> bool:
 # ---- in the program ------------------------------------------------------------------------------
 
 
-def run_handlers(deliver: Callable[[bytes], object], record: bytes) -> None:
-    """Call `deliver(record)`, but not during the fork of a worker. Its exceptions are reported."""
+def run_handlers(step: Callable[..., object], *arguments: object) -> None:
+    """Call a function, but not during the fork of a worker. Its exceptions are reported."""
     thread = threading.get_ident()
     try:
         with _forking.get():
             _handling_since[thread] = time.monotonic()
-        threads.guarded(deliver, record, what="a logging handler")
+        threads.guarded(step, *arguments, what="a logging handler")
     finally:
         _handling_since.pop(thread, None)
 
@@ -99,7 +100,7 @@ class LogServer:
         self._descriptor: int = self._epoll.fileno()
         self._workers: dict[int, tuple[socket.socket, bytearray]] = {}  # with an incomplete record
         self._requests: deque[Any] = deque()  # a held lock for each waiting thread
-        self._backlog: deque[Any] = deque()  # records, each request after those that precede it
+        self._backlog: deque[Any] = deque()  # for each read: its records, None, its requests
         self._backlog_bytes = 0
         self._is_busy = self._is_closing = False
         _servers.add(self)
@@ -178,10 +179,12 @@ class LogServer:
             if type(entry) is bytes:
                 self._backlog_bytes -= len(entry)
                 run_handlers(self._deliver, entry)
+            elif entry is None:
+                run_handlers(flush_lines)
             else:
                 entry.release()
-            has_space = self._backlog_bytes < BACKLOG_BYTES
-            if self._backlog and has_space and time.monotonic() >= read_at:
+            is_behind = self._backlog and type(self._backlog[0]) is bytes
+            if is_behind and self._backlog_bytes < BACKLOG_BYTES and time.monotonic() >= read_at:
                 read_at = self._read()
 
     def _read(self) -> float:
@@ -195,7 +198,7 @@ class LogServer:
             records += [record for one in self._accept() for record in self._receive(one)]
         records.sort(key=lambda entry: entry[0])
         self._backlog_bytes += sum(len(record) for _, record in records)
-        self._backlog += [*(record for _, record in records), *requests]
+        self._backlog += [*(record for _, record in records), *[None] * bool(records), *requests]
         return time.monotonic() + GATHER_S
 
     def _accept(self) -> Iterator[int]:

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from dsm_native._base.log_batches import Destination, defer_line
 from dsm_native._base.log_values import wrap_value
 from dsm_native._native import upstream
 
@@ -73,9 +74,17 @@ def _restore(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def _write(number: int, text: str, fields: dict[str, Any]) -> None:
-    message = _Message(text)
-    message.record = _restore(fields)
-    upstream.write_to_loguru_sink(number, message)
+    def write(texts: list[str]) -> None:
+        message = _Message("".join(texts))
+        message.record = _restore(fields)
+        upstream.write_to_loguru_sink(number, message)
+
+    if file := upstream.describe_loguru_file(number):
+        encoding, size_limit = file
+        # A rotation by size may come this much earlier, but no file exceeds its limit.
+        defer_line(Destination(number, number, write, lambda: size_limit / 100), text, encoding)
+    else:
+        write([text])
 
 
 def _handle(served: list[str], own_patcher: str, fields: dict[str, Any]) -> None:

@@ -153,8 +153,10 @@ def serve_program(program: Hashable, settings: Any, application: str) -> Callabl
 
 def deliver_records(records: Iterable[bytes]) -> None:
     """Pass the records of a host to this process's handlers."""
+    logs = _load_logs()
     for record in records:
-        _load_logs().log_channel.run_handlers(_load_logs().deliver, record)
+        logs.log_channel.run_handlers(logs.deliver, record)
+    logs.log_channel.run_handlers(logs.flush_lines)
 
 
 class WorkerState:

@@ -15,17 +15,26 @@ from __future__ import annotations
 import contextlib
 import io
 import logging
+import math
 import pickle
 import sys
+from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._base import log_channel, loguru_sinks
+from dsm_native._base.log_batches import PIPE_BYTES, Destination, defer_line, flush_lines
 from dsm_native._base.log_values import wrap_value
 from dsm_native._native.forks import call_in_child
 
 # `multiprocessing` configures its logger in each child. PyTorch traces if its logger has a handler.
 _UNSHARED = ("multiprocessing", "torch.__trace")
 _UNCONFIGURED = (logging.NOTSET, True, False, ())
+# The modules and names of the handlers that do nothing with a record but write its line.
+_PLAIN_HANDLERS = frozenset({
+    ("logging", "StreamHandler"), ("logging", "FileHandler"),
+    ("logging.handlers", "RotatingFileHandler"), ("logging.handlers", "TimedRotatingFileHandler"),
+    ("logging.handlers", "WatchedFileHandler"), ("tqdm.contrib.logging", "TqdmLoggingHandler"),
+})  # fmt: skip
 
 Identity = tuple[str, str]  # of a handler: its class and its destination
 
@@ -68,6 +77,17 @@ def _describe_style(handler: logging.Handler) -> tuple[str, ...]:
     names = [getattr(one, "__qualname__", type(one).__qualname__) for one in parts]
     fields = [item for one in parts for item in getattr(one, "__dict__", {}).items()]
     return *names, *(f"{name}={value}" for name, value in fields if type(value) is str)
+
+
+def _filter_and_format(handler: Any, record: logging.LogRecord) -> tuple[Any, Any] | None:
+    """Return the text or None, and the record that has passed the filters. Or return None."""
+    if not (passed := handler.filter(record)):
+        return None
+    record, text = passed if isinstance(passed, logging.LogRecord) else record, None
+    if handler.formatter is not None or isinstance(handler, logging.StreamHandler):
+        with contextlib.suppress(Exception):  # the handler's `emit` then reports the error
+            text = handler.format(record)
+    return text, record
 
 
 # ---- in the program ------------------------------------------------------------------------------
@@ -127,10 +147,44 @@ def _handle_record(
     for handler in logging.getLogger(name).handlers.copy():
         if record.levelno < handler.level or (served and _identify(handler) in served):
             continue
-        if id(handler) not in lines:
+        if line := lines.get(id(handler)):
+            _emit(handler, line[0], record if line[1] is None else _create_record(line[1]))
+        elif id(handler) in lines:
+            continue
+        elif not _is_plain(handler):
             handler.handle(record)
-        elif line := lines[id(handler)]:
-            _write_line(handler, line[0], record if line[1] is None else _create_record(line[1]))
+        elif prepared := _filter_and_format(handler, record):
+            _emit(handler, *prepared)
+
+
+def _is_plain(handler: Any) -> bool:
+    kind, own = type(handler), vars(handler)
+    return (kind.__module__, kind.__name__.lstrip("_")) in _PLAIN_HANDLERS and (
+        type(own.get("stream")) is io.TextIOWrapper and "emit" not in own
+    )
+
+
+def _emit(handler: Any, text: Any, record: logging.LogRecord) -> None:
+    if type(text) is str and _is_plain(handler):
+
+        def write(texts: list[str]) -> None:
+            _write_line(handler, handler.terminator.join(texts), record)
+
+        file = getattr(handler, "baseFilename", None)
+        destination = Destination(handler, file, write, partial(_find_capacity, handler))
+        defer_line(destination, text, getattr(handler.stream, "encoding", "ascii"))
+    else:
+        if isinstance(handler, logging.StreamHandler):  # it may have deferred lines
+            flush_lines()
+        _write_line(handler, text, record)
+
+
+def _find_capacity(handler: Any) -> float:
+    if not getattr(handler, "maxBytes", 0):
+        return math.inf if isinstance(handler, logging.FileHandler) else PIPE_BYTES
+    with handler.lock, contextlib.suppress(AttributeError, OSError, ValueError):  # it is closed
+        return int(handler.maxBytes - handler.stream.tell())
+    return 0
 
 
 def _create_record(fields: dict[str, Any]) -> logging.LogRecord:
@@ -251,13 +305,10 @@ class _Forwarder(logging.Handler):
 
 
 def _prepare_line(twin: logging.Handler, record: logging.LogRecord) -> Line:
-    if not (passed := twin.filter(record)):
+    if (prepared := _filter_and_format(twin, record)) is None:
         return None
-    other, text = passed if isinstance(passed, logging.LogRecord) else record, None
-    if twin.formatter is not None or isinstance(twin, logging.StreamHandler):
-        with contextlib.suppress(Exception):  # the program's handler then reports the error
-            text = wrap_value(twin.format(other))
-    return text, None if other is record else _list_fields(other)
+    text, passed = prepared
+    return wrap_value(text), None if passed is record else _list_fields(passed)
 
 
 def _list_fields(record: logging.LogRecord) -> dict[str, Any]:

@@ -519,6 +519,16 @@ def write_to_loguru_sink(number: int, message: str) -> None:
                 handler._sink.write(message)
 
 
+def describe_loguru_file(number: int) -> tuple[str, float] | None:
+    """Return the encoding and size limit of a sink that is a file, unless it has a custom rule."""
+    sink = getattr(sys.modules["loguru"].logger._core.handlers.get(number), "_sink", None)
+    rotation, limit = getattr(sink, "_rotation_function", _MISSING), None
+    if rotation is None or type(rotation).__name__ == "RotationTime":
+        limit = float("inf")
+    limit = getattr(rotation, "keywords", {}).get("size_limit", limit)
+    return None if limit is None else (getattr(sink, "encoding", None) or "ascii", limit)
+
+
 def copy_loguru_logger(omitted: list[str]) -> tuple[Any, Any]:
     """Return a logger without the global patcher and the sinks of these names, and that patcher."""
     own = sys.modules["loguru"].logger

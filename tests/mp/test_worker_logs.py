@@ -7,9 +7,10 @@ import sys
 import threading
 import time
 import traceback
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from importlib.util import find_spec
+from logging.handlers import RotatingFileHandler
 
 import pytest
 from processes import environment, eventually
@@ -297,6 +298,20 @@ def test_full_backlog_loses_no_record_and_retains_their_order(caplog, monkeypatc
     with mp.get_context("fork").Pool(1) as pool:
         pool.map(logging.getLogger("job").error, texts)
         assert caplog.messages == texts
+
+
+def test_rotating_file_has_each_line_once_and_stays_within_its_limit(tmp_path):
+    handler = RotatingFileHandler(tmp_path / "log", "a", 1000, 99, encoding="latin-1")
+    handler.handleError = (refused := []).append
+    (logger := logging.getLogger("rotating")).addHandler(handler)
+    texts = [f"l\xefne {number:04}" for number in range(1000)]
+    with closing(handler), mp.get_context("fork").Pool(1) as pool:
+        pool.map(logger.error, [*texts[:500], "\u20ac", *texts[500:]])
+    logger.removeHandler(handler)
+    files = sorted(path.read_text("latin-1") for path in tmp_path.iterdir())
+    assert "".join(files).splitlines() == texts
+    assert [len(text) for text in files] == [990] * 10 + [100]
+    assert [record.msg for record in refused] == ["\u20ac"]
 
 
 class ServiceError(Exception):
