@@ -45,9 +45,14 @@ from dsm_native._store.cache.contents import set_retained
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.regions.steps import call_or_defer, run_step
 from dsm_native._store.sync import waiting
-from dsm_native._store.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
+from dsm_native._store.sync.channels import (
+    HISTORY_MAX,
+    Channel,
+    open_channel,
+    parse_max_bytes,
+    parse_ttl,
+)
 from dsm_native._store.sync.message_store import Body, MessageStore, join_message, split_message
-from dsm_native._store.sync.retention import parse_max_bytes
 from dsm_native.exceptions import DSMError, StoreFullError, UsageError, VersionConflictError
 
 _FLUSHES = OWN_REGIONS + "flushes"  # the name of a layer's cache -> the time of its latest flush

@@ -202,7 +202,7 @@ class BrokenBarrierError(DSMError, threading.BrokenBarrierError):
 
 
 class MessagesLostError(DSMError, LookupError):
-    """A channel's reader fell behind by more than the channel's history.
+    """A channel has dropped messages that this reader had not read yet.
 
     Attributes:
         lost: The number of messages that this reader missed.

@@ -28,9 +28,9 @@ from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.regions.steps import run_step
-from dsm_native._store.sync.channels import Channel, parse_history
+from dsm_native._store.sync.channels import UNMANAGED, Channel, parse_history, parse_max_bytes
 from dsm_native._store.sync.listeners import drop_read_messages, publish_position
-from dsm_native._store.sync.retention import Retention, parse_max_bytes
+from dsm_native._store.sync.retention import Retention
 from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError, StoreFullError
 
 _RETRY_S = 1.0  # after a failure of the cluster
@@ -62,7 +62,8 @@ class _Link:
         if self._retention is None or self._retention.channel._handle.closed:
             self._cluster = open_cluster_of(self._cluster_name, self._options)
             channel = self._cluster.channel(self._name, self._history, ttl=LINGER_S)
-            channel._offset = 0  # the retention addresses events by their stored numbers
+            # The retention bounds the events, and addresses them by their stored numbers.
+            channel._bound, channel._offset = UNMANAGED, 0
             self._retention = Retention(channel, self._max_bytes)
             self._last_swept = 0
         return self._retention

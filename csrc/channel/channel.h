@@ -1,14 +1,15 @@
-/* Broadcast channels. Each message is an object of the store, whose key is the number of the
- * channel's record (sync/sync_channel.h) and the number of the message.
+/* Broadcast channels. A record (sync/sync_channel.h) has the numbers of the messages, which are in
+ * objects of the store (messages.h). A channel retains its history, within its bound in bytes or
+ * the quota that channels without one share (quota.h).
  *
  *   I  writers hold the record's lock, and then take the locks of stripes one at a time
- *   I  a put stores the message and commits by storing LAST. The next put overwrites a message that
+ *   I  a put stores the message and commits by storing LAST. The next put deletes a message that
  *      was not committed, so a kill leaves no gap
  *   I  a message is deleted before DROPPED passes it, so a kill leaks none
  *   I  readers take no lock and store nothing. A committed message that is absent was dropped
  *
  *   operation            blocks                     may be killed
- *   dsm_channel_put      record's lock, one stripe  anywhere; the message is committed or absent
+ *   dsm_channel_put      record's lock, stripes     anywhere; the message is committed or absent
  *   reading              no                         anywhere
  *   dsm_channel_trim     record's lock, stripes     anywhere; it is idempotent
  *   dsm_channel_remove   record's lock, one stripe  anywhere; the message may be gone
@@ -19,16 +20,10 @@
 #ifndef DSM_CHANNEL_CHANNEL_H
 #define DSM_CHANNEL_CHANNEL_H
 
-#include "../stripe/object.h"
-#include "../sync/sync_channel.h"
+#include "messages.h"
 
 #define DSM_CHANNEL_SWEEP_MS 500u        /* between the steps of a periodic sweep */
 #define DSM_CHANNEL_SWEEP_RECORDS 16384u /* checked per step */
-
-/* The bytes of a message's key, whose kind is DSM_KEY_BYTES. */
-typedef struct dsm_channel_key {
-  uint64_t record, number;
-} dsm_channel_key;
 
 /* The messages that readers can get. There are none if `oldest` exceeds `last`. */
 typedef struct dsm_channel_span {
@@ -39,15 +34,18 @@ typedef struct dsm_channel_span {
 dsm_status dsm_channel_put(dsm_call *call, const dsm_sync *sync, const dsm_value *value,
                            uint64_t *number);
 dsm_status dsm_channel_read_span(dsm_call *call, const dsm_sync *sync, dsm_channel_span *out);
-/* Deletes the messages up to `number`. Returns DSM_RETRY after a batch, so that writers get a
- * turn. */
-dsm_status dsm_channel_trim(dsm_call *call, const dsm_sync *sync, uint64_t number);
+/* Deletes the messages up to `number`, and then all but the newest while they exceed `bytes`.
+ * Returns DSM_RETRY after a batch, so that writers get a turn. */
+dsm_status dsm_channel_trim(dsm_call *call, const dsm_sync *sync, uint64_t number, uint64_t bytes);
 /* Deletes the oldest message if it has that number. Of several callers, all but one get
  * DSM_NOT_FOUND. */
 dsm_status dsm_channel_remove(dsm_call *call, const dsm_sync *sync, uint64_t number);
 /* Read and replace the ttl in ms. */
 dsm_status dsm_channel_ttl(dsm_call *call, const dsm_sync *sync, uint64_t *ttl_ms);
 void dsm_channel_ttl_set(const dsm_space *space, const dsm_sync *sync, uint64_t ttl_ms);
+/* Read and replace the bound in bytes. A lower one applies from the next put or trim on. */
+dsm_status dsm_channel_bound(dsm_call *call, const dsm_sync *sync, uint64_t *bytes);
+void dsm_channel_bound_set(const dsm_space *space, const dsm_sync *sync, uint64_t bytes);
 
 /* Checks up to `records` records from *cursor on, and frees the channels that have expired or that
  * were deleted and closed. It skips busy ones. Returns true if it stopped early because it had

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._cluster.state import ClusterState
 from dsm_native._native.cluster.members import limit_dead_holders
-from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._store.health.log import log_setting
 from dsm_native.exceptions import UsageError
 
@@ -242,18 +242,25 @@ class NamedObjects(ClusterState):
         name: str,
         history: Count | None = None,
         *,
+        max_bytes: Size | None = None,
+        replication_factor: Count | None = None,
         ttl: Duration | None = None,
         after: Count | None = None,
     ) -> Channel:
         """Open or create a broadcast channel, in which every reader receives every message.
 
-        Writers never wait for readers. Another `history` or `ttl` than before changes the existing
-        channel for all processes.
+        Writers never wait for readers. A channel drops its oldest messages at its bounds, or when
+        the store is full, but never the newest. A reader that needs one gets `MessagesLostError`.
+        Another `history`, `max_bytes` or `ttl` than before changes the channel for all processes.
 
         Args:
             name: The channel's name, 1 to 255 bytes.
-            history: The number of messages retained. Defaults to 1,024. A reader that falls further
-                behind gets `MessagesLostError`.
+            history: The most messages retained. Defaults to 1,024.
+            max_bytes: The most bytes retained, such as "64M". It counts one replica, and about 64
+                bytes for each large message. The replicas of all channels without it share a
+                quarter of /dev/shm or of the memory limit.
+            replication_factor: Replicas of each message, at most the cluster's, which is the
+                default.
             ttl: Seconds after which the channel and its messages are freed, counted from when the
                 last handle was dropped. Defaults to never, as does `math.inf`.
             after: The number of the last message that the reader has already seen, as returned by
@@ -264,26 +271,40 @@ class NamedObjects(ClusterState):
             A `Channel` with its own read position.
 
         Raises:
-            UsageError: If an argument is invalid, if the channel has no message `after` yet, or if
-                `after` is from before the cluster was restarted from a checkpoint.
+            UsageError: If an argument is invalid, if the existing channel has another
+                `replication_factor`, if the channel has no message `after` yet, or if `after` is
+                from before the cluster was restarted from a checkpoint.
         """
         from dsm_native._store.sync import channels
 
+        handle, replicas = self._handle, replication_factor
         history, ttl_ms = channels.parse_history(history), channels.parse_ttl(ttl)
+        bound = channels.parse_max_bytes(max_bytes)
+        if replicas is not None:
+            replicas = check_count("replication_factor", replicas, 1, handle.replicas)
         after = None if after is None else check_count("after", after, 0, channels.POSITION_MAX)
-        opened = channels.open_public_channel(self._handle, name, history, ttl_ms)
-        for setting, values in opened._retune(history, ttl_ms).items():
-            log_setting(self._handle.name, f"the {setting} of channel {name!r}", *values)
+        opened = channels.open_public_channel(handle, name, history, ttl_ms, bound, replicas)
+        self._agree("channel", name, replication_factor=(replicas, opened.replication_factor))
+        for setting, values in opened._retune(history, ttl_ms, bound).items():
+            log_setting(handle.name, f"the {setting} of channel {name!r}", *values)
         if after is not None:
             opened._start_after(after)
         return opened
 
     def _open_channel(
-        self, name: str, history: int, position: int, ttl: float | None = None
+        self,
+        name: str,
+        history: int,
+        position: int,
+        ttl: float | None = None,
+        max_bytes: int | None = None,
+        replicas: int | None = None,
     ) -> Channel:
         from dsm_native._store.sync.channels import open_public_channel, parse_ttl
 
-        opened = open_public_channel(self._handle, name, history, parse_ttl(ttl))
+        handle = self._handle
+        replicas = replicas and min(replicas, handle.replicas)  # the cluster may be a new one
+        opened = open_public_channel(handle, name, history, parse_ttl(ttl), max_bytes, replicas)
         opened._continue_at(position)
         return opened
 

@@ -37,8 +37,8 @@ BUGS = (
         "a channel retains one message too few",
         "channels",
         "channel/channel.c",
-        "*number - history, DROPS_PER_PUT",
-        "*number - history + 1, DROPS_PER_PUT",
+        "*number - dsm_min(*number, history), bound",
+        "*number - dsm_min(*number, history - 1), bound",
     ),
     Bug(
         "a message is committed before it is stored",
@@ -52,7 +52,14 @@ BUGS = (
         "the message of a killed writer is never freed",
         "channels",
         "channel/channel.c",
-        "    DSM_TRY(delete_message(call, sync, started));\n",
+        "  DSM_TRY(dsm__message_discard(call, sync, *last + 1));\n",
+        "",
+    ),
+    Bug(
+        "the packed message of a killed writer hides its successor",
+        "channels",
+        "channel/messages.c",
+        "  dsm__tail_discard(call->space, sync, number);\n",
         "",
     ),
     Bug(

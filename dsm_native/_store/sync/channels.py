@@ -19,12 +19,20 @@ from dsm_native._base.awaiting import give_way
 from dsm_native._base.deadline import time_left
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import Thread
-from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name, check_seconds
+from dsm_native._base.validation import (
+    OWN_REGIONS,
+    check_count,
+    check_object_name,
+    check_seconds,
+    check_size,
+)
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.parsing import Count, Duration, deadline_of
+from dsm_native._native.parsing import Count, Duration, Size, deadline_of
 from dsm_native._native.primitives.channel import HISTORY, SWEEP_S, ChannelCore, sweep
+from dsm_native._native.primitives.channel import UNMANAGED as UNMANAGED
 from dsm_native._native.primitives.sync_limit import set_limit
+from dsm_native._native.regions.region import RegionCore
 from dsm_native._store.attached import reattach_object
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.sync import waiting
@@ -56,19 +64,25 @@ class Channel(ChannelCore):
         """Seconds for which the channel outlives its last handle, or None if it does not expire."""
         return self._ttl_ms / 1000 or None
 
-    async def get_async(self, timeout: Duration | None = None) -> Any:
+    @property
+    def max_bytes(self) -> int | None:
+        """The most bytes that the channel retains, or None if it shares the default bound."""
+        return None if (bound := self._bound) in (0, UNMANAGED) else bound
+
+    async def get_async(self, timeout: Duration | None = None, *, newest: bool = False) -> Any:
         """Return the next message without blocking the event loop. See `get`.
 
         Args:
             timeout: Seconds to wait. None waits without a limit.
+            newest: Whether to skip to the newest unread message.
 
         Raises:
             QueueEmptyError: If no message arrived in time.
-            MessagesLostError: If the reader fell behind by more than the history.
+            MessagesLostError: If the channel has dropped the next message. Never with `newest`.
         """
         end = deadline_of(timeout)
         await give_way()
-        while (message := self._next(_NONE)) is _NONE:
+        while (message := self._next(_NONE, newest)) is _NONE:
             if not await waiting.until(self, 0, self._has_unread, time_left(end)):
                 raise self._empty_error()
         return message
@@ -82,7 +96,12 @@ class Channel(ChannelCore):
         super().delete()
         self._drop_through(self._span()[1])
 
-    def _retune(self, history: int | None, ttl_ms: int | None) -> dict[str, tuple[Any, Any]]:
+    def _open_region(self) -> RegionCore:
+        return _open_region(self._handle, self.replication_factor)
+
+    def _retune(
+        self, history: int | None, ttl_ms: int | None, max_bytes: int | None = None
+    ) -> dict[str, tuple[Any, Any]]:
         """Apply the settings that are not None. Return the old and new value of each change."""
         changes: dict[str, tuple[Any, Any]] = {}
         if history is not None and (previous := set_limit(self, history)) != history:
@@ -92,6 +111,10 @@ class Channel(ChannelCore):
         if ttl_ms is not None and ttl_ms != self._ttl_ms:
             old, self._ttl_ms = self.ttl, ttl_ms
             changes["ttl"] = old, self.ttl
+        if max_bytes is not None and max_bytes != self._bound:
+            changes["max_bytes"] = self.max_bytes, max_bytes
+            self._bound = max_bytes
+            self._drop_through(0, max_bytes)
         return changes
 
     def _start_after(self, position: int) -> None:
@@ -130,7 +153,7 @@ class Channel(ChannelCore):
         return f"<Channel {self.name!r}, read up to message {self.position}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        settings = self.history, self.position, self.ttl
+        settings = self.history, self.position, self.ttl, self._bound, self.replication_factor
         return reattach_object, (self._handle.name, "channel", self.name, *settings)
 
     def _identify_shared(self) -> tuple[Any, ...]:
@@ -178,21 +201,44 @@ def parse_ttl(ttl: Duration | None) -> int | None:
     return math.ceil(milliseconds) if milliseconds < NUMBER_MAX else 0
 
 
+def parse_max_bytes(size: Size | None) -> int | None:
+    """Return the `max_bytes` setting as an int, or None if it is omitted."""
+    return None if size is None else min(check_size("max_bytes", size, 1, 1 << 62), UNMANAGED - 1)
+
+
+def _open_region(handle: Handle, replicas: int) -> RegionCore:
+    name = REGION if replicas == handle.replicas else f"{REGION}.{replicas}"
+    return cached_region(handle, name, replicas)
+
+
 def open_channel(
-    handle: Handle, name: str, history: int | None = None, ttl_ms: int | None = None
+    handle: Handle,
+    name: str,
+    history: int | None = None,
+    ttl_ms: int | None = None,
+    max_bytes: int | None = UNMANAGED,
+    replicas: int | None = None,
 ) -> Channel:
-    """Return a reader of later messages. The settings apply only if this creates the channel."""
-    name = check_object_name(name)
-    channel = Channel(cached_region(handle, REGION), name, history or HISTORY, ttl_ms or 0)
+    """Return a reader of later messages. The settings apply only if this creates the channel.
+
+    With UNMANAGED, each message is an object of its own, and the caller bounds their bytes.
+    """
+    name, region = check_object_name(name), _open_region(handle, replicas or handle.replicas)
+    channel = Channel(region, name, history or HISTORY, ttl_ms or 0, max_bytes or 0)
     if ttl_ms or channel._ttl_ms:
         _start_sweeper(handle)
     return channel
 
 
 def open_public_channel(
-    handle: Handle, name: str, history: int | None = None, ttl_ms: int | None = None
+    handle: Handle,
+    name: str,
+    history: int | None = None,
+    ttl_ms: int | None = None,
+    max_bytes: int | None = None,
+    replicas: int | None = None,
 ) -> Channel:
     """Return a reader for a program, whose numbers are not reused after a restart."""
-    channel = open_channel(handle, name, history, ttl_ms)
+    channel = open_channel(handle, name, history, ttl_ms, max_bytes, replicas)
     channel._offset = assign_offset(handle, channel.name, is_empty=not channel.position)
     return channel

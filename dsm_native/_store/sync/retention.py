@@ -15,22 +15,16 @@ import os
 from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER
-from dsm_native._base.validation import OWN_REGIONS, check_size
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.budget import Budget
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import sizes
-from dsm_native._native.parsing import Size
 from dsm_native._store.sync.atomics import Counter
 from dsm_native._store.sync.channels import Channel
 
 _OVERHEAD_BYTES = 96  # about the header, key and table slot of a message
 _STORE_SHARE = 4  # by default, all replicas of a channel take at most this part of the store
 _COUNTERS = OWN_REGIONS + "retained:"
-
-
-def parse_max_bytes(size: Size | None) -> int | None:
-    """Return an adapter's `max_bytes` setting as an int, or None if it is omitted."""
-    return None if size is None else check_size("max_bytes", size, 1, 1 << 62)
 
 
 def _compute_default(handle: Handle) -> int:
@@ -40,7 +34,7 @@ def _compute_default(handle: Handle) -> int:
 
 
 class Retention:
-    """The bound of one channel. All of its writers must put through such an object."""
+    """The bound of one UNMANAGED channel. All of its writers must put through such an object."""
 
     def __init__(self, channel: Channel, max_bytes: int | None) -> None:
         self.channel = channel
