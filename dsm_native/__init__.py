@@ -139,6 +139,7 @@ if TYPE_CHECKING:
     from dsm_native._store.sync.queues import Delivery, Queue
     from dsm_native._tasks.residents.actor_calls import ActorFuture as ActorFuture
     from dsm_native._tasks.residents.actors import Actor as Actor
+    from dsm_native._tasks.residents.batching import batched
     from dsm_native._tasks.residents.detached import DetachedExecutor as DetachedExecutor
     from dsm_native._tasks.residents.detached import DetachedFuture as DetachedFuture
     from dsm_native._tasks.scheduling.executor import ClusterExecutor as ClusterExecutor
@@ -263,6 +264,7 @@ __all__ = [
     "WaitTimeoutError",
     "WorkerLostError",
     "attach",
+    "batched",
     "clean",
     "current",
     "freeze",
@@ -329,6 +331,7 @@ _EXPORTS = (
     ("_store.regions.trace", False, "TracedMessage"),
     ("_tasks.residents.actor_calls", False, "ActorFuture"),
     ("_tasks.residents.actors", False, "Actor"),
+    ("_tasks.residents.batching", False, "batched"),
     ("_tasks.residents.detached", False, "DetachedExecutor DetachedFuture"),
     ("_store.sync.atomics", False, "AtomicArray Counter"),
     ("_store.sync.barriers", False, "Barrier"),

@@ -37,6 +37,23 @@ class Journal:
         await asyncio.sleep(0)
         return value
 
+    @dsm.batched(4)
+    def scale(self, values, factors=2, *, offsets=0):
+        self.entries.append(values)
+        return [
+            value * factor + offset if value >= 0 else ValueError("negative")
+            for value, factor, offset in zip(values, factors, offsets, strict=True)
+        ]
+
+    @dsm.batched(4)
+    async def first(self, values):
+        return await self.later(values[0])
+
+    @dsm.batched(4)
+    def hold_all(self, labels):
+        self.cluster["holding"] = len(labels)
+        return [self.hold(label) for label in labels]
+
     def __call__(self, array):
         array += 1
         return array

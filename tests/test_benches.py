@@ -46,6 +46,7 @@ BRIEF_PARTS += ["recovery.killed_holders", "cluster.rebalance", "cluster.ring"]
 PARTS = {name: parts.load_part(name) for name in parts.find_parts()}
 BY_NAME = {target.name: target for part in PARTS.values() for target in part.TARGETS}
 MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("frozen_file_", "hosts_pool_"))}
+MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith("streams_")}
 MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("published_", "numeric_", "maps_"))}
 LMDB_ROWS = {name for name in BY_NAME if "lmdb" in name or name.startswith("view")} - MAY_BE_ABSENT
 

@@ -19,6 +19,7 @@ PUBLISHED_PARTS = (
     *("programs.published", "tasks.pool_grid", "tasks.maps", "tasks.resume", "tasks.hosts"),
     *("tasks.hosts_pool", "tasks.pool_scripts", "arrays.frames", "arrays.large_data"),
     *("arrays.small_pages", "arrays.idle_memory", "programs.examples", "tasks.large_items"),
+    "sync.streams",
 )
 OUR_SIDES = ("ours", "fork", "forkserver")
 

@@ -65,9 +65,9 @@ static dsm_status put_object(dsm_call *call, const dsm_sync *sync, uint64_t key_
   return dsm_put(call, &key, value, condition_of(sync), &version);
 }
 
-/* Succeeds also if the object is absent or was lost with a node, and sets *size to its counted bytes.
- * Unless `is_settled`, a killed writer may have left a put that shows only under the stripe's lock.
- */
+/* Succeeds also if the object is absent or was lost with a node, and sets *size to its counted
+ * bytes. Unless `is_settled`, a killed writer may have left a put that shows only under the
+ * stripe's lock. */
 static dsm_status delete_object(dsm_call *call, const dsm_sync *sync, uint64_t key_number,
                                 bool is_settled, uint64_t *size) {
   uint64_t version;

@@ -1,7 +1,7 @@
 /* The objects that hold a channel's messages, and the count of their bytes.
  *
- * A message is an object of its own, or a part of a pack (tail.h). A pack is one object, or is still
- * in the tail. A burst of small messages thus needs few writes, reads and headers.
+ * A message is an object of its own, or a part of a pack (tail.h). A pack is one object, or is
+ * still in the tail. A burst of small messages thus needs few writes, reads and headers.
  *
  *   I  a message is stored in at most one of the two forms
  *   I  a pack is deleted when the last of its messages is dropped

@@ -20,8 +20,8 @@ _BINDINGS = {
     "regions.": "key_lock mirror reader region series transaction",
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",
     "sqlite.": "connections",
-    "tasks.": "blocks call_meter call_queue completion item_pickles lending mailbox object_graph "
-    "payload sigterm spool stack_report task_lock watch worker_channel "
+    "tasks.": "actor_calls blocks call_meter call_queue completion item_pickles lending "
+    "mailbox object_graph payload sigterm spool stack_report task_lock watch worker_channel "
     "worker_endpoint",
     "testing.": "detector paxos raft replicas two_phase",
     "values.": "codec entries hold messages pickles record_codec view",

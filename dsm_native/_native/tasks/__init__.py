@@ -6,6 +6,7 @@ Modules:
     worker_endpoint   the node's end of all mailboxes
     payload           large arguments and results
     completion        interrupt-safe completion of futures
+    actor_calls       the steps that every call of an actor takes
     item_pickles      pickles of the small items of a batch
     sigterm           the signal handler of workers and actors
     lending           a client's redirected output, for workers to write to

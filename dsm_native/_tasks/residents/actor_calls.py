@@ -1,12 +1,15 @@
 """Sends one process's calls to actors, and receives the replies.
 
 The calls from this process to one actor are numbered, and the actor answers them in that order. A
-call that has no reply when a later one has started or was answered is therefore lost. So is a call
-whose process has died. After each restart the caller sends an empty call, which reveals a call that
+call that has no reply when a later one was answered is therefore lost. So is a started call whose
+process has died. After each restart the caller sends an empty call, which reveals a call that
 the actor took from its queue and never marked as started.
 
-A thread that waits for a result receives the replies itself, unless another thread does. The
-collector thread receives them for callbacks and for all other waiters.
+A thread that waits for a result receives the replies itself, unless another thread does. It then
+sleeps until it has its result, or until the receiver leaves and wakes it as its successor. The
+collector thread receives the replies for callbacks and for all other kinds of waiters.
+
+_native/tasks/actor_calls.pyx has the steps that every call takes.
 """
 
 from __future__ import annotations
@@ -31,20 +34,29 @@ from dsm_native._base.restart import describe_exit
 from dsm_native._base.threads import Thread, green
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.forks import note_submission
+from dsm_native._native.forks import note_wait
+from dsm_native._native.parsing import Duration
+from dsm_native._native.tasks.actor_calls import (
+    LOST,
+    PID_BITS,
+    CallerCore,
+    LinkCore,
+    Spinner,
+    settle_call,
+)
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.nodes.status import ExitWatch, identify_process
 from dsm_native._tasks.residents import actor_records, messages, registry
-from dsm_native._tasks.residents.actor_records import CALL, LOST, PID_BITS, PROGRESS, REPLY
-from dsm_native._tasks.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
+from dsm_native._tasks.residents.actor_records import PROGRESS
+from dsm_native._tasks.residents.futures import CANCELLED, ERROR, ResidentFuture
 from dsm_native._tasks.residents.registry import Resident
-from dsm_native._tasks.residents.shared_parts import SharedParts, is_large, split_body
+from dsm_native._tasks.residents.shared_parts import SharedParts, split_body
 from dsm_native._tasks.residents.storage import discard, use_headroom
 from dsm_native._tasks.scheduling.callbacks import Calls
-from dsm_native._tasks.scheduling.future import TaskFuture
+from dsm_native._tasks.scheduling.future import LazyFuture, TaskFuture
 from dsm_native._tasks.scheduling.inputs import Sources, fill_inputs, take_futures
 from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import (
@@ -52,7 +64,6 @@ from dsm_native.exceptions import (
     DSMError,
     ForkedError,
     InitializerError,
-    QueueEmptyError,
     UsageError,
     WorkerLostError,
 )
@@ -73,9 +84,10 @@ class ActorFuture(ResidentFuture[Result]):
     _number = 0  # 0 until the call is sent
 
     def __init__(self, link: Link, method: str) -> None:
-        super().__init__(link.caller.callbacks)
+        LazyFuture.__init__(self, link.caller.callbacks)
         self._link, self._method = link, method
         self._shared: list[Any] = []  # the memory to which the call refers
+        self._alarms: list[Any] = []  # of the threads that wait behind the receiving one
 
     def _list_ahead(self) -> list[Any]:
         """Return the unfinished calls that run before this one, for _base/giving_up.py."""
@@ -86,8 +98,7 @@ class ActorFuture(ResidentFuture[Result]):
         return refer(self._shared, value)
 
     def _settle(self, kind: int, data: Any = None) -> None:
-        self._shared.clear()
-        super()._settle(kind, data)
+        settle_call(self, kind, data)
 
     def _poll(self) -> None:
         self._link.caller.receive(self, 0.0)
@@ -121,10 +132,17 @@ class ActorFuture(ResidentFuture[Result]):
             self._refuse_own_actor()  # this is how a coroutine waits
         super().add_done_callback(fn)
 
+    def _await(self, timeout: Duration | None) -> None:
+        if timeout is None and self._state == "PENDING" and not serving and not green():
+            note_wait()
+            self._link.caller.wait(self)
+        else:
+            super()._await(timeout)
+
     def _await_until(self, deadline: float) -> None:
         self._refuse_own_actor()
         if not green():
-            self._link.caller.receive(self, deadline)
+            self._link.caller.wait(self, deadline)
         if self._state == "PENDING":
             try:
                 super()._await_until(deadline)
@@ -134,7 +152,7 @@ class ActorFuture(ResidentFuture[Result]):
 
     def running(self) -> bool:
         """Return whether the actor has started the call and not finished it."""
-        return not self.done() and 0 < self._number == self._link.started()[0]
+        return not self.done() and 0 < self._number <= self._link.started()[0]
 
     def cancel(self) -> bool:
         """Cancel the call if the actor has not started it.
@@ -160,8 +178,10 @@ class ActorFuture(ResidentFuture[Result]):
         )
 
 
-class Link:
+class Link(LinkCore, messages.Encoding):
     """The calls from this process to one actor."""
+
+    _create_future = ActorFuture
 
     def __init__(self, caller: Caller, key: str, actor_id: str, title: str) -> None:
         self.caller, self.key, self.id, self.title = caller, key, actor_id, title
@@ -179,27 +199,22 @@ class Link:
         self._fields: Any = None  # the actor's record, when it was last found usable
         self._watches: deque[ExitWatch] = deque(maxlen=2)  # of its latest processes
 
-    def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
-        """Send a call, or hold it until the futures among the arguments are done."""
-        if (fields := self._records.get(self.key)) != self._fields or fields is None:
-            if error := self._find_error(fields and Resident(*fields)):
-                raise error
-            self._fields = fields
-            self._watch_process(Resident(*fields))
-        note_submission()
-        future: ActorFuture[Any] = ActorFuture(self, method)
-        values = (*args, *kwargs.values()) if kwargs else args
-        sources: Sources = {}
-        if not (is_plain := messages.ATOMS.issuperset(map(type, values))):
-            sources, args, kwargs = take_futures(args, kwargs)
-            note_inputs(future, sources)
-        body = messages.encode(self._handle, (method, args, kwargs), is_plain, future._refer)
-        with self._lock:
-            if not sources and not self._held:
-                self._send(future, body)
-                return future
-            # The caller may change its arrays meanwhile.
-            self._held.append((future, sources, (body[0], [bytearray(one) for one in body[1]])))
+    def _check_record(self, fields: Any) -> None:
+        if error := self._find_error(fields and Resident(*fields)):
+            raise error
+        self._fields = fields
+        self._watch_process(Resident(*fields))
+
+    def _take_inputs(self, future: ActorFuture[Any], args: Any, kwargs: Any) -> tuple[Any, ...]:
+        sources, args, kwargs = take_futures(args, kwargs)
+        note_inputs(future, sources)
+        return sources, args, kwargs
+
+    def _hold(self, future: ActorFuture[Any], sources: Sources, body: messages.Body) -> None:
+        # The caller may change its arrays meanwhile.
+        self._held.append((future, sources, (body[0], [bytearray(one) for one in body[1]])))
+
+    def _await_inputs(self, future: ActorFuture[Any], sources: Sources) -> None:
         try:
             for source in sources:
                 if type(source) is TaskFuture and not source.done():
@@ -209,7 +224,6 @@ class Link:
             future._settle(ERROR, error)
             self._send_held()
             raise
-        return future
 
     @property
     def has_calls(self) -> bool:
@@ -228,20 +242,7 @@ class Link:
             for future in calls:
                 future._await(None)
 
-    def _send(self, future: ActorFuture[Any], body: messages.Body) -> None:
-        self._number = future._number = self._number + 1
-        try:
-            self.sent.append(future)
-            head = CALL.pack(self.caller.identity, future._number)
-            if len(self.sent) > 1 and is_large(body):  # a single call has nothing to share
-                self._send_shared(head, body)
-            else:
-                self._queue.put(messages.join(head, body))
-        except BaseException as error:
-            future._settle(ERROR, error)
-            raise
-
-    def _send_shared(self, head: bytes, body: messages.Body) -> None:
+    def _send_large(self, head: bytes, body: messages.Body) -> None:
         parts, holder = SharedParts(self._handle), head + bytes.fromhex(self.id)
         references = parts.retain(holder, split_body(body))
         try:
@@ -293,19 +294,6 @@ class Link:
         # The actor records the start and then looks for the mark, so one side sees the other.
         if self.started()[0] < number or not discard(self._progress, mark):
             future._settle(CANCELLED)
-
-    def deliver(self, number: int, kind: int, data: Any) -> None:
-        """Complete a call and fail the unanswered ones before it. Safe to repeat."""
-        sent = self.sent
-        while sent and sent[0]._number <= number:
-            future = sent[0]
-            if future._number == number and kind != LOST:
-                future._settle(kind, data)
-            elif future._state == "PENDING":
-                pid = int(data) if future._number == number else 0
-                future._settle(ERROR, self._lost(future, pid))
-            if sent and sent[0] is future:
-                sent.popleft()
 
     def _watch_process(self, record: Resident) -> None:
         if not self._watches or self._watches[-1].process != record.process:
@@ -406,8 +394,10 @@ def _insert_inputs(data: bytes, buffers: Any, inputs: list[tuple[Any, Any]]) -> 
     return method, *fill_inputs(args, kwargs, inputs)
 
 
-class Caller:
+class Caller(CallerCore):
     """This process's queue of replies, and its links to the actors of one cluster."""
+
+    _slice_s = SLICE_S
 
     def __init__(self, handle: Handle) -> None:
         self.handle, self.pid = handle, os.getpid()
@@ -420,8 +410,9 @@ class Caller:
             self._replies.put(item)
         for _ in _RESERVING_ITEMS:
             self._replies.get()
-        self._spinner = messages.Spinner(self._replies)
+        self._spinner = Spinner(self._replies)
         self._receiving = _thread.RLock()  # a signal handler may wait for a call too
+        self._sleepers: dict[Any, ActorFuture[Any]] = {}  # by their alarms, the oldest first
         self._arrived: deque[Any] = deque()
         self._check_at = 0.0
         self._watched: _queue.SimpleQueue[ActorFuture[Any]] = _queue.SimpleQueue()
@@ -440,65 +431,17 @@ class Caller:
         self._check_process()
         self._watched.put(future)
 
-    def receive(self, future: ActorFuture[Any] | None, deadline: float) -> bool:
-        """Receive replies until the future is done, or the deadline has passed and none is left.
-
-        Returns:
-            False if another thread is receiving.
-        """
-        self._check_process()
-        acquired: list[bool] = []
-        try:
-            # Compiled calls, so that no interrupt comes between acquiring and recording it.
-            acquired.extend(map(self._receiving.acquire, (False,)))
-            while acquired[0] and (future is None or future._state == "PENDING"):
-                now = time.monotonic()
-                if now >= self._check_at:
-                    self._check_at = now + SLICE_S
-                    self._check_links()
-                elif not self._receive_one(min(SLICE_S, deadline - now)) and now >= deadline:
-                    break
-        except ClosedError:
-            error = ClosedError(f"cluster {self.handle.name!r} was closed before the call was done")
-            for link in list(self.links.values()):
-                link.fail_all(error)
-            if future is not None:
-                future._settle(ERROR, error)
-        finally:
-            if acquired and acquired[0]:
-                self._receiving.release()
-        return acquired[0]
+    def _fail_all(self, future: ActorFuture[Any] | None) -> None:
+        error = ClosedError(f"cluster {self.handle.name!r} was closed before the call was done")
+        for link in list(self.links.values()):
+            link.fail_all(error)
+        if future is not None:
+            future._settle(ERROR, error)
 
     def _check_links(self) -> None:
         for link in list(self.links.values()):
             if link.has_calls:
                 run_step(self.handle, f"check the calls of {link.key!r}", link.check)
-
-    def _receive_one(self, seconds: float) -> bool:
-        """Deliver one reply. Return False if none arrives in time."""
-        arrived = self._arrived
-        if not arrived:
-            receipt = map(self._replies.get, (seconds > 0,), (max(0.0, seconds),))
-            if seconds > 0:
-                self._spinner.spin()
-            try:  # as above, an interrupt cannot lose the reply
-                arrived.extend(receipt)
-            except QueueEmptyError:
-                return False
-        item = arrived[0]
-        data, buffers = messages.split(item)
-        actor, number, kind = REPLY.unpack_from(data)
-        if (link := self.links.get(actor.hex())) is not None:
-            body = memoryview(data)[REPLY.size :]
-            link.deliver(number, kind, (body, buffers) if kind == RESULT else body)
-        if arrived and arrived[0] is item:
-            arrived.popleft()
-        return True
-
-    def drain(self) -> None:
-        """Deliver the replies that have arrived. The caller must be the receiving thread."""
-        for _ in range(len(self._arrived) + self._replies.qsize()):
-            self._receive_one(0.0)
 
     def _collect(self) -> None:
         while True:
@@ -514,6 +457,7 @@ class Caller:
                     run_step(
                         self.handle, "receive the replies of actors", self.receive, future, until
                     )
+                self._wake_successor()
             if future is not None:
                 self._watched.put(future)  # at the end, so that it retains no finished future
             elif is_closed:

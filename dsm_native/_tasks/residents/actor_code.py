@@ -18,6 +18,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native._base.value_digest import ByValue, digest_value, name_definition
+from dsm_native._tasks.residents.batching import get_max_size
 from dsm_native._tasks.shipping.namespaces import globals_of
 
 _LITERALS = (int, float, complex, bool, str, bytes, type(None))
@@ -76,8 +77,10 @@ def describe_definitions(parts: list[Any]) -> Definitions:
     found, files = Definitions({}, {}, set()), set()
     for part in parts:
         code: list[Any]
+        constants: list[Any]
         if isinstance(part, FunctionType):
             code, constants = [part.__code__], [part.__defaults__, part.__kwdefaults__]
+            constants.append(get_max_size(part))
             constants += map(part.__globals__.get, sorted(globals_of(part.__code__)))
             files.add(part.__code__.co_filename)
         elif isinstance(part, type):

@@ -1,4 +1,8 @@
-"""The process of an actor: it constructs the object and runs the queued calls, one at a time.
+"""The process of an actor: it constructs the object and runs the queued calls in order.
+
+The consecutive calls of a batched method run together (batching.py). All are marked as started
+before the method runs, and are answered in order. The call that ends a batch has left the queue,
+so it is stored apart until it starts. A successor then finds it after a kill.
 
 The process attaches as a visitor, so it does not keep the cluster alive. A thread ends it when
 the cluster has stopped or its record is gone, even during a call.
@@ -30,6 +34,17 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import limits
 from dsm_native._native.tasks import sigterm
+from dsm_native._native.tasks.actor_calls import (
+    CALL,
+    FAILURE,
+    LOST,
+    PID_BITS,
+    RESULT,
+    Call,
+    ServerCore,
+    Spinner,
+    split,
+)
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_self
 from dsm_native._store import attached
@@ -43,20 +58,14 @@ from dsm_native._tasks.residents import (
     actor_code,
     actor_records,
     actor_updates,
+    batching,
     exits,
     messages,
     registry,
     upkeep,
 )
-from dsm_native._tasks.residents.actor_records import (
-    CALL,
-    CONSTRUCTORS,
-    LOST,
-    PID_BITS,
-    PROGRESS,
-    REPLY,
-)
-from dsm_native._tasks.residents.futures import CANCELLED, FAILURE, RESULT, encode_failure
+from dsm_native._tasks.residents.actor_records import CONSTRUCTORS, NEXT, PROGRESS
+from dsm_native._tasks.residents.futures import encode_failure
 from dsm_native._tasks.residents.shared_parts import SharedParts
 from dsm_native._tasks.residents.storage import discard, use_headroom
 from dsm_native._tasks.scheduling.outcomes import failure
@@ -80,8 +89,10 @@ def _list_writing_back() -> list[Any]:
     return [one for one in opened if any(cache._writes_back for cache in [*one._caches.values()])]
 
 
-class ActorProcess:
+class ActorProcess(ServerCore, messages.Encoding):
     """Serves one actor until it is stopped."""
+
+    _encode_failure = staticmethod(encode_failure)
 
     def __init__(self, handle: Handle, key: str, actor_id: str) -> None:
         self._handle, self._key, self._id = handle, key, actor_id
@@ -90,6 +101,9 @@ class ActorProcess:
         self._progress = cached_region(handle, PROGRESS)
         self._replies: dict[bytes, Queue[Any]] = {}  # by caller
         self._parts = SharedParts(handle)
+        self._next_key = self._identity * 2, NEXT
+        self._next: Any = None  # the item of the call that has ended a batch
+        self._parameters: dict[Any, batching.Parameters] = {}  # by function
         self._is_cleanup_due = True  # the watching thread asks the main thread for it
         self._instance: Any = None
         self._loop: Any = None  # runs the methods that are coroutine functions
@@ -135,7 +149,8 @@ class ActorProcess:
             lock = unit.FIRST_BYTE + unit.NO_BACKGROUND_STARTS + unit.find_unit()
             arguments = self._handle.descriptor, lock
             Thread(sigterm.limit_postponement, arguments, name="dsm actor stop").start()
-        spinner = messages.Spinner(self._calls)
+        spinner = Spinner(self._calls)
+        run_step(self._handle, "read the next call of an actor", self._restore_next)
         while not self._is_stopped:
             try:
                 item = self._take_call(spinner)
@@ -144,12 +159,12 @@ class ActorProcess:
                     self._is_cleanup_due = False
                     run_step(self._handle, "free the lost calls of an actor", self._free_lost_calls)
                 continue
-            self._serve(*messages.split(item))
+            self._serve(item)
             del item
 
-    def _take_call(self, spinner: messages.Spinner) -> Any:
+    def _take_call(self, spinner: Spinner) -> Any:
         """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""
-        has_call = spinner.spin() or not self._calls.empty()
+        has_call = self._next is not None or spinner.spin()
         if sigterm.postpone():
             for cluster in _list_writing_back():
                 cluster._flush_abruptly()
@@ -157,16 +172,37 @@ class ActorProcess:
                 time.sleep(WATCH_INTERVAL_S)
             if self._exit_at == math.inf:
                 try:
-                    return self._calls.get(True, NEXT_CALL_S)
+                    return self._get(NEXT_CALL_S)
                 except QueueEmptyError:
                     if not self._restarts:
                         raise
             sigterm.terminate()
-        if not has_call and self._restarts and not _list_writing_back():
+        if self._restarts and not has_call and self._calls.empty() and not _list_writing_back():
             sigterm.resume()
-        item = self._calls.get(True, SLICE_S)
+        item = self._get(SLICE_S)
         sigterm.postpone()
         return item
+
+    def _get(self, timeout: float) -> Any:
+        if self._next is None:
+            return self._calls.get(True, timeout)
+        discard(self._progress, self._next_key)
+        item, self._next = self._next, None
+        return item
+
+    def _restore_next(self) -> None:
+        if (item := self._progress.get(self._next_key)) is not None:
+            caller, number, _ = CALL.unpack_from(split(item)[0])
+            if number > self._progress.get(caller + self._identity, 0) >> PID_BITS:
+                self._next = item
+
+    def _postpone(self, item: Any) -> None:
+        """Retain a call until the running batch is done. In a full store, a kill loses it."""
+        self._next = item
+        if type(item) is tuple and item[1]:
+            item = item[0], [*map(pickle.PickleBuffer, item[1])]
+        with contextlib.suppress(DSMError):
+            self._progress.put(self._next_key, item)
 
     def _limit_last_call(self) -> None:
         if self._exit_at == math.inf:
@@ -202,66 +238,91 @@ class ActorProcess:
             return False
         return registry.update_own(self._handle, self._key, failed_starts=0)
 
-    def _serve(self, data: bytes, buffers: Any) -> None:
-        caller, number = CALL.unpack_from(data)
-        link, progress = caller + self._identity, self._progress
-        kind, body = CANCELLED, (b"", ())
-        try:
-            if caller not in self._replies:
-                drop_root(self._handle)
-                self._report_lost_call(caller)
-            use_headroom(self._handle, progress.put, link, number << PID_BITS | self._pid)
-            is_cancelled = (link, number) in progress and discard(progress, (link, number))
-            call: Any = memoryview(data)[CALL.size :]
-            if buffers is None:
-                call, buffers = self._parts.read_body(*pickle.loads(call))
-                self._parts.release(data[: CALL.size] + self._identity)
-            if call and not is_cancelled:
-                output.mark_call_start()
-                method, args, kwargs = pickle.loads(call, buffers=buffers)
-                result = getattr(self._instance, method)(*args, **kwargs)
-                if type(result) is CoroutineType:
-                    result = self._run_coroutine(result)
-                is_plain = type(result) in messages.ATOMS
-                kind, body = RESULT, messages.encode(self._handle, result, is_plain)
-        except BaseException as error:  # SystemExit is reported like any exception, as for a task
-            kind, body = FAILURE, (encode_failure(error), ())
+    def _serve(self, item: Any) -> None:
+        output.mark_call_start()
+        call = self._start(item)
+        calls = [call]
+        if call.method is not None:
+            try:
+                method = getattr(self._instance, call.method)
+                if max_size := batching.get_max_size(method):
+                    self._extend_batch(calls, max_size)
+                    self._run_batch(method, calls)
+                else:
+                    result = method(*call.args, **call.kwargs)
+                    if type(result) is CoroutineType:
+                        result = self._run_coroutine(result)
+                    self._finish(call, result)
+            except BaseException as error:  # SystemExit counts like any exception, as for a task
+                encoded = encode_failure(error)
+                for call in calls:
+                    if call.method is not None:
+                        call.fail(encoded)
         if get_pid() != self._pid:  # a child that the method forked has returned from it
             os._exit(0)
         output.flush()
         if len(sys.modules) != len(self._module_names):
             run_step(self._handle, "describe the modules of an actor", self._publish_modules)
-        self._reply(caller, number, kind, body)
+        self._reply_all(calls)
+
+    def _run_batch(self, method: Any, calls: list[Call]) -> None:
+        """Give each call its outcome, or raise an error that concerns all of them."""
+        function = getattr(method, "__func__", method)
+        if (parameters := self._parameters.get(function)) is None:
+            parameters = self._parameters[function] = batching.Parameters(method)
+        running, rows = [], []
+        for call in calls:
+            if call.method is not None:
+                try:
+                    rows.append(parameters.bind(call.args, call.kwargs))
+                    running.append(call)
+                except TypeError as error:
+                    call.fail(encode_failure(error))
+        if rows:
+            results = parameters.call(method, rows)
+            if type(results) is CoroutineType:
+                results = self._run_coroutine(results)
+            self._finish_batch(running, parameters.split(results, len(rows)))
+
+    def _meet_caller(self, caller: bytes) -> None:
+        drop_root(self._handle)
+        self._report_lost_call(caller)
+
+    def _put_in_headroom(self, link: bytes, started: int) -> None:
+        use_headroom(self._handle, self._progress.put, link, started)
+
+    def _confirm_cancel(self, mark: tuple[bytes, int]) -> bool:
+        return discard(self._progress, mark)
+
+    def _read_parts(self, data: bytes) -> messages.Body:
+        body = self._parts.read_body(*pickle.loads(memoryview(data)[CALL.size :]))
+        self._parts.release(data[: CALL.size] + self._identity)
+        return body
 
     def _report_lost_call(self, caller: bytes) -> None:
         """Name the earlier process that started the caller's last call. It may have answered."""
         number, pid = divmod(self._progress.get(caller + self._identity, 0), 1 << PID_BITS)
         if number and pid != self._pid:
-            self._reply(caller, number, LOST, (b"%d" % pid, ()))
+            self._reply_persistently(caller, number, LOST, (b"%d" % pid, ()), None)
 
-    def _reply(self, caller: bytes, number: int, kind: int, body: messages.Body) -> None:
-        """Send an outcome, or else the error. The caller has reserved the space for that."""
-        try:
-            self._send(caller, number, kind, body)
-        except ClosedError:
-            raise
-        except DSMError as error:
-            if kind in (RESULT, FAILURE):
-                kind, body = FAILURE, (encode_failure(error), ())
-            step = self._handle, "send the reply of an actor", self._send
-            while not run_step(*step, caller, number, kind, body):
-                time.sleep(SLICE_S)
+    def _reply_persistently(
+        self, caller: bytes, number: int, kind: int, body: messages.Body, error: DSMError | None
+    ) -> None:
+        """Send an outcome, or else the error of sending it, for which the caller has space."""
+        if error is not None and kind in (RESULT, FAILURE):
+            kind, body = FAILURE, (encode_failure(error), ())
+        step = self._handle, "send the reply of an actor", self._send
+        while not run_step(*step, caller, number, kind, body):
+            time.sleep(SLICE_S)
 
-    def _send(self, caller: bytes, number: int, kind: int, body: messages.Body) -> None:
-        if not self._is_stopped and caller in self._progress:  # a dead caller has been removed
-            if (replies := self._replies.get(caller)) is None:
-                replies = self._replies[caller] = actor_records.queue_of(self._handle, caller)
-            replies.put(messages.join(REPLY.pack(self._identity, number, kind), body))
+    def _open_replies(self, caller: bytes) -> Queue[Any]:
+        replies = self._replies[caller] = actor_records.queue_of(self._handle, caller)
+        return replies
 
     def _free_lost_calls(self) -> None:
         """Between calls, release the shared parts of those that will never be read."""
         for head in actor_records.list_large_calls(self._parts):
-            caller, number = CALL.unpack_from(head)
+            caller, number, _ = CALL.unpack_from(head)
             if head.endswith(self._identity) and (
                 number <= self._progress.get(caller + self._identity, 0) >> PID_BITS
                 or (not actor_records.is_alive(caller) and self._calls.empty())

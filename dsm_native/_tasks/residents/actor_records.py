@@ -15,6 +15,7 @@ Each calling process has a queue for replies. PROGRESS holds these keys:
     caller + actor id       the number of the caller's latest started call, and the actor's pid
     (the same, a number)    that call is to be cancelled; the process that deletes the key decides
     process + actor id      0, for a user that need not be a caller (actor_updates.py)
+    (actor id twice, NEXT)  a call that ended a batch: it has left the queue, and has not started
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from dsm_native._base.background import run_step
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.tasks.actor_calls import CALL
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.sync.queues import Queue
@@ -42,12 +44,9 @@ NAMED, UNNAMED = "actor:", "unnamed:"  # the starts of keys
 CONSTRUCTORS = OWN_REGIONS + "constructors"  # key -> the pickle of (class, args, kwargs)
 PROGRESS = OWN_REGIONS + "actor progress"
 QUEUE = OWN_REGIONS + "actor."  # the start of the name of a queue of calls or replies
-PID_BITS = 22
 IDENTITY = struct.Struct("<IQ4s")  # of a caller or an actor: a process, and random bytes
 IDENTITY_BYTES = IDENTITY.size
-CALL = struct.Struct(f"<{IDENTITY_BYTES}sQ")  # precedes a call: the caller and the call's number
-REPLY = struct.Struct(f"<{IDENTITY_BYTES}sQB")  # the actor, the number and the kind of outcome
-LOST = 16  # a kind of reply: the call started in an earlier process, whose pid follows
+NEXT = "next"
 
 _seen_running: PerHandle[dict[str, str]] = PerHandle(lambda _: {})  # actor ids by key
 

@@ -73,7 +73,7 @@ class Actor(Generic[Instance_co]):
         self._link = PerProcess(partial(link_to, handle, key, actor_id, title))
 
     def _call(self, method: str, /, *args: Any, **kwargs: Any) -> ActorFuture[Any]:
-        return self._link.get().call(method, args, kwargs)
+        return self._link.get().call(method, args, kwargs)  # type: ignore[no-any-return]
 
     def __getattr__(self, method: str) -> Callable[..., ActorFuture[Any]]:
         if method.startswith("_"):

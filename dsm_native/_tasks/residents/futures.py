@@ -10,6 +10,11 @@ from typing import Any, TypeVar
 from dsm_native._base.deadline import deadline_after, time_left
 from dsm_native._native.forks import note_wait
 from dsm_native._native.parsing import Duration
+from dsm_native._native.tasks.actor_calls import CANCELLED as CANCELLED
+from dsm_native._native.tasks.actor_calls import ERROR as ERROR
+from dsm_native._native.tasks.actor_calls import FAILURE as FAILURE
+from dsm_native._native.tasks.actor_calls import RESULT as RESULT
+from dsm_native._native.tasks.actor_calls import decode, settle
 from dsm_native._native.tasks.completion import keep
 from dsm_native._native.values import stored_names
 from dsm_native._tasks.scheduling.future import LazyFuture
@@ -17,9 +22,6 @@ from dsm_native._tasks.scheduling.outcomes import failure, failure_of
 
 Result = TypeVar("Result")
 
-# The kinds of outcomes. The data of a RESULT is a pickle and its buffers. That of a FAILURE comes
-# from `encode_failure`, and that of an ERROR is an exception of this process.
-RESULT, FAILURE, CANCELLED, ERROR = range(4)
 WAIT_S = 1.0  # without a timer, gevent would see nothing to wait for and raise LoopExit
 
 
@@ -55,20 +57,7 @@ class ResidentFuture(LazyFuture[Result]):
 
     def _settle(self, kind: int, data: Any = None) -> None:
         """Store the outcome, unless the future has one."""
-        with self._condition:
-            if self._state != "PENDING":
-                return
-            self._unread = None if kind == CANCELLED else (kind, data)
-            self._state = "CANCELLED_AND_NOTIFIED" if kind == CANCELLED else "FINISHED"
-            if self._done_callbacks:
-                self._callbacks.calls.put(self._run_callbacks)
-            if self._condition._waiters:  # type: ignore[attr-defined]
-                self._condition.notify_all()
-            for waiter in self._installed_waiters:
-                if kind == CANCELLED:
-                    waiter.add_cancelled(self)
-                else:
-                    (waiter.add_result if kind == RESULT else waiter.add_exception)(self)
+        settle(self, kind, data)
 
     def _await(self, timeout: Duration | None) -> None:
         if self._state == "PENDING":
@@ -93,7 +82,7 @@ class ResidentFuture(LazyFuture[Result]):
         if (unread := self._unread) is not None:
             kind, value = unread
             if kind == RESULT:
-                value = stored_names.loads(value[0], buffers=value[1])
+                value = decode(*value)
             elif kind == FAILURE:
                 value = failure_of(*stored_names.loads(value))
             keep(self, unread, kind == RESULT, value)

@@ -53,11 +53,6 @@ class Part(NamedTuple):
     is_digest_exact: bool = False  # whether it is cryptographic, so that no comparison is needed
 
 
-def is_large(body: Body) -> bool:
-    """Return whether an encoded call has parts to share."""
-    return bool(body[1]) or len(body[0]) > LARGE_BYTES
-
-
 def split_body(body: Body) -> list[Part]:
     """Return the buffers of an encoded call, followed by the parts of its pickle."""
     data, buffers = body

@@ -25,6 +25,7 @@ from dsm_native._tasks.residents import actor_records, ledger, registry, shared_
 from dsm_native._tools.cli import service
 
 TIMEOUT_S = 120  # two intervals of the sweep that deletes what a killed submitter has left
+BATCH_MAX = 4  # of Journal.scale
 VICTIMS = ("submitter", "node", "keeper", "actor")
 
 SUBMITTER = """
@@ -86,13 +87,14 @@ def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
             cluster.actor(Journal, name="journal", restart=True),
             cluster.region("accepted"),
         )
+        methods = [journal.later, *[lambda number: journal.scale(number, 1)] * 3]
         for _ in range(length(2, 60)):
             count = len(accepted)
             with started(SUBMITTER, name) as submitter:
                 eventually(lambda count=count: len(accepted) > count, "a task is accepted")
                 for victim in rng.sample(VICTIMS, len(VICTIMS)):
                     time.sleep(rng.uniform(0, 0.3))  # varies the point of the kill
-                    calls += [journal.later(next(numbers)) for _ in range(200)]
+                    calls += [rng.choice(methods)(next(numbers)) for _ in range(200)]
                     time.sleep(rng.uniform(0, 0.002))
                     if pids := pids_of(victim, cluster, submitter):
                         actor_kills += victim == "actor"
@@ -100,7 +102,7 @@ def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
                             os.kill(rng.choice(pids), signal.SIGKILL)
             assert not futures.wait(calls, TIMEOUT_S).not_done
         lost = [call for call in calls if isinstance(call.exception(), dsm.WorkerLostError)]
-        assert len(lost) <= actor_kills
+        assert len(lost) <= actor_kills * (BATCH_MAX + 1)  # and a call that was being taken
         assert all(call in lost or call.result() == number for number, call in enumerate(calls))
         results = {task_id: cluster.task(task_id).result(TIMEOUT_S) for task_id in accepted}
         assert {task_id: result[0] for task_id, result in results.items()} == dict(accepted.items())
