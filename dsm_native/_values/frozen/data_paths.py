@@ -237,8 +237,12 @@ class Paths:
         is_class = issubclass(type(value), type)
         if (changers := self._changers.get(kind := value if is_class else type(value))) is None:
             changers = self._changers[kind] = [*self._list_changers(kind)]
-        for method, reads, writes in changers:
-            self.note_changes(method, value, reads, writes)
+        # A method may replace the data of its class with a copy for the instance.
+        hidden = {it for _, _, writes in changers for it in writes if is_class and len(it) == 1}
+        for method, *paths in changers:
+            if hidden:
+                paths = [{it for it in some if it[:1] not in hidden} for some in paths]
+            self.note_changes(method, value, *paths)
 
     def note_changes(self, function: Any, root: Any, reads: set[Path], writes: set[Path]) -> None:
         """Note what a function changes through one of its variables."""

@@ -8,6 +8,7 @@ later, so that a long chain needs no recursion. One thread uses an instance.
 from __future__ import annotations
 
 import gc
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from types import FunctionType, GetSetDescriptorType, MethodType
 from typing import TYPE_CHECKING, Any
@@ -154,6 +155,8 @@ class DataWalk:
             contents = self._hash.hash(data, self._get_limit())
         elif layout.is_container:
             contents = self._hash.hash_contents(value, self._get_limit())
+            if issubclass(type(value), defaultdict):
+                contents = self._hash.hash((contents, value.default_factory))
         attributes = {} if layout.is_live else self._list_attributes(value, layout)
         code.is_extended |= bool(attributes) or contents is not None
         if attributes:

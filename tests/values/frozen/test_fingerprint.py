@@ -92,6 +92,9 @@ CONTAINERS = [
     "@_t = {#: 0, 0: 0}\ndef @(): return next(iter(@_t)) + $",
     "@_t = [#]\n@_t.append(@_t)\ndef @(): return list(@_t)[0] + $",
     "@_t = collections.Counter(a=#)\ndef @(): return @_t.total() + $",
+    "@_t = collections.defaultdict(lambda: #)\ndef @(): return @_t.copy()[0] + $",
+    "class @_c:\n    T = [#]\n    def __init__(s):\n        s.T = [*s.T]\n        s.T.append(0)\n"
+    "@ = lambda: sum(@_c().T) + $",
     "@_t = collections.deque([#])\ndef @(): return sum(@_t) + $",
     "@_t = bytearray([#])\ndef @(): return @_t[0] + $",
     "@_t = [0, #]\ndef @():\n    @_t.sort()\n    return max(@_t) + $",
