@@ -82,7 +82,8 @@ class Piece:
         self._store, self.digest = store, digest
         self._wants_file = is_large and sum(map(len, buffers)) >= FILE_BYTES_MIN
         file = store.create_file(buffers, digest) if self._wants_file else None
-        self._contents: _File | list[bytes] = file or [*map(bytes, buffers)]
+        # A worker would receive `bytes` as such, and its arrays would be read-only.
+        self._contents: _File | list[bytearray] = file or [*map(bytearray, buffers)]
 
     def describe(self, is_declined: bool, copied: list[Any]) -> Place | int:
         """Return the piece's file, or else add its buffers to `copied` and return their number."""

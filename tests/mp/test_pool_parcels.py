@@ -56,6 +56,10 @@ def test_object_is_pickled_once_and_each_chunk_gets_a_fresh_copy(pool, style, si
     assert size < pool.report().bytes_sent < size + 20_000
 
 
+def test_array_that_is_too_small_for_a_file_arrives_writable(pool):
+    assert pool.map(Model(50_000).spoil, range(4), 2) == [1, 2] * 2
+
+
 def test_executor_sends_a_repeated_argument_once():
     with FORK.ProcessPoolExecutor(2) as executor:
         results = executor.map(Model.spoil, itertools.repeat(Model(SIZE)), range(9))
