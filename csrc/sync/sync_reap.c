@@ -1,9 +1,10 @@
 /* Reclaims the named resources that dead processes held. */
+#include "sync_reap.h"
+
 #include "../base/crash.h"
 #include "../mem/listeners.h"
 #include "../mem/lock.h"
 #include "../mem/turn.h"
-#include "sync.h"
 #include "sync_kind.h"
 #include "sync_lock.h"
 #include "sync_semaphore.h"
@@ -78,15 +79,13 @@ static uint32_t choose_slot(const dsm_space *space, const dsm_sync *sync, uint32
   return high ? (uint32_t)(dsm_os_random_u64() % high) : 0;
 }
 
-dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) {
-  dsm_space *space = call->space;
+static uint32_t count_slots(const dsm_space *space) {
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
-  if (high > space->layout.slot_max) high = space->layout.slot_max;
-  uint32_t first = 0;
-  if (high > SMALL_CLUSTER_SLOTS || space->layout.worker_max > DSM_NODES_MAX) {
-    first = choose_slot(space, sync, high) / WATCHED_SLOTS * WATCHED_SLOTS;
-    if (high > first + WATCHED_SLOTS) high = first + WATCHED_SLOTS;
-  }
+  return high < space->layout.slot_max ? high : space->layout.slot_max;
+}
+
+static dsm_status reap_slots(dsm_call *call, const dsm_sync *sync, uint32_t first, uint32_t high) {
+  const dsm_space *space = call->space;
   for (uint32_t i = first; i < high; i++) {
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
     /* The order matters. The identity is stored before the incarnation, and that before the
@@ -99,4 +98,18 @@ dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) {
     DSM_TRY(dsm_sync_reap(call, sync, i, incarnation, true));
   }
   return DSM_OK;
+}
+
+dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) {
+  const dsm_space *space = call->space;
+  uint32_t first = 0, high = count_slots(space);
+  if (high > SMALL_CLUSTER_SLOTS || space->layout.worker_max > DSM_NODES_MAX) {
+    first = choose_slot(space, sync, high) / WATCHED_SLOTS * WATCHED_SLOTS;
+    if (high > first + WATCHED_SLOTS) high = first + WATCHED_SLOTS;
+  }
+  return reap_slots(call, sync, first, high);
+}
+
+dsm_status dsm_sync_reap_dead(dsm_call *call, const dsm_sync *sync) {
+  return reap_slots(call, sync, 0, count_slots(call->space));
 }

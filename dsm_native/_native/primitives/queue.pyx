@@ -64,6 +64,9 @@ cdef extern from "sync/sync_queue.h" nogil:
     dsm_status dsm_sync_queue_is_dropping(dsm_call *call, const dsm_sync *sync,
                                           cbool *is_dropping) noexcept
 
+cdef extern from "sync/sync_reap.h" nogil:
+    dsm_status dsm_sync_reap_dead(dsm_call *call, const dsm_sync *sync) noexcept
+
 
 # The key of an item in the hidden region. sync/queues.py reads the first three fields.
 cdef struct ItemKey:
@@ -86,6 +89,7 @@ cdef enum:
     PUT_RESERVED = 8
     SHUT_DOWN = 9
     COUNT = 10
+    REAP = 11
 
 cdef enum:
     ITEMS = 0  # consumers sleep on this word
@@ -160,6 +164,11 @@ cdef class QueueCore(SyncCore):
             return status
         if what.action == PUT_RESERVED:
             return dsm_sync_queue_put_reserved(call, &self.sync, what.item)
+        if what.action == REAP:
+            status = dsm_sync_queue_count(call, &self.sync, &counts)
+            if status != DSM_OK or counts.claimed == 0:
+                return status
+            return dsm_sync_reap_dead(call, &self.sync)
         if what.action == SHUT_DOWN:
             return dsm_sync_queue_shut_down(call, &self.sync, what.number)
         status = dsm_sync_queue_count(call, &self.sync, &counts)
@@ -483,13 +492,15 @@ cdef class QueueCore(SyncCore):
         return value
 
     def _remove_items(self):
-        """Discard all waiting items without decoding them."""
+        """Discard all waiting items without decoding them, and those that dead processes hold."""
         cdef dsm_sync_item item
         cdef Attempt what
+        what.action = REAP  # a deleted queue may have no later call that would free them
+        self.try_once(&what)
         what.action = GET
         what.item = &item
         try:
-            while self.try_once(&what) or self.try_after_reaping(&what):
+            while self.try_once(&what):
                 self.drop(&item)
         except QueueShutDownError:
             pass

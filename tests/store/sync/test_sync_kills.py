@@ -376,3 +376,12 @@ def test_large_items_under_random_kills_keep_their_order_and_leak_nothing(nodele
     assert (faults.get(), len(queue._items()), queue._count_claims()) == (0, 0, (0, 0, 0))
     assert len(latest) > 3
     assert nodeless.check().clean
+
+
+def test_delete_frees_the_item_of_a_consumer_whose_death_is_not_noticed_yet(nodeless):
+    queue = nodeless.queue("held", acknowledge=True)
+    queue.put(bytes(10_000))
+    with Child(lambda send: (send(len(queue.get())), forever(send))) as child:
+        child.receive()
+    queue.delete()
+    assert (len(queue._items()), queue._count_claims()) == (0, (0, 0, 0))
