@@ -9,7 +9,7 @@ import pickle
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 from typing import NamedTuple
@@ -157,13 +157,13 @@ def stream(send: Callable, receive: Callable, count: int) -> float:
 
 
 @contextmanager
-def frames(data: np.ndarray) -> Contenders:
+def frames(data: np.ndarray, replicas: int | None = None) -> Contenders:
     frame = np.ones(FRAME, "u1")
     count = 4 * data.nbytes // frame.nbytes
 
     def ours() -> float:
         with dsm_native.Cluster(2) as cluster:
-            queue = cluster.queue("frames", maxsize=SLOTS)
+            queue = cluster.queue("frames", maxsize=SLOTS, replication_factor=replicas)
             return stream(lambda _: queue.put(frame), lambda _: queue.get(), count)
 
     def peer() -> float:
@@ -187,6 +187,10 @@ def frames(data: np.ndarray) -> Contenders:
             return stream(send, receive, count)
 
     yield ours, peer
+
+
+def unreplicated_frames(data: np.ndarray) -> AbstractContextManager:
+    return frames(data, replicas=1)
 
 
 def insertions(numbers: Iterable[int]) -> Contenders:
@@ -233,6 +237,13 @@ ROWS = (
     Row(view, "A new process sums a view of 512 MB", "An inherited array", 1.3, 1.05),
     Row(restore, "Restore 512 MB", "`pickle.load`", 2, 1),
     Row(frames, "A full-HD frame through a queue", "A ring of `SharedMemory`", 2, 1.2),
+    Row(
+        unreplicated_frames,
+        "A full-HD frame through a queue with one replica",
+        "A ring of `SharedMemory`",
+        1.35,
+        1.1,
+    ),
     Row(new_keys, "`put_many` of a million new keys in random order", "LMDB", 1, 0.6),
 )
 SORTED_ROW = Row(sorted_keys, "`put_many` of a million new keys in sorted order", "LMDB", None, 1)

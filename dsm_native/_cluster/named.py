@@ -96,7 +96,8 @@ class NamedObjects(ClusterState):
             name: The semaphore's name, 1 to 255 bytes.
             value: The number of permits. Defaults to 1. Another value than before changes the limit
                 of the existing semaphore for all processes, and revokes no permit that is held.
-            bounded: Whether releasing beyond `value` is an error. Defaults to False.
+            bounded: Whether a process may release only its own permits, which then return whenever
+                it ends. Defaults to False. See `Semaphore`.
 
         Returns:
             The `Semaphore`.
@@ -195,7 +196,12 @@ class NamedObjects(ClusterState):
         return Condition(self._handle, check_object_name(name), lock)
 
     def queue(
-        self, name: str, maxsize: Count | None = None, acknowledge: bool | None = None
+        self,
+        name: str,
+        maxsize: Count | None = None,
+        acknowledge: bool | None = None,
+        *,
+        replication_factor: Count | None = None,
     ) -> Queue:
         """Open or create a first-in, first-out queue. An omitted setting stays as it was.
 
@@ -205,36 +211,53 @@ class NamedObjects(ClusterState):
                 than before changes the existing queue for all processes, and discards no item.
             acknowledge: Whether items must be acknowledged. An item is delivered again if its
                 consumer dies before acknowledging it.
+            replication_factor: Replicas of each large item, at most the cluster's, which is the
+                default. With 1, a put copies the item only once.
 
         Returns:
             The `Queue`. Annotate it as `Queue[item type]` for type checkers.
 
         Raises:
-            UsageError: If an argument is invalid, or the existing queue differs in `acknowledge`.
+            UsageError: If an argument is invalid, or the existing queue differs in `acknowledge` or
+                `replication_factor`.
         """
         from dsm_native._store.sync.queues import MAXSIZE_MAX
 
         capacity = (
             0 if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
         )
-        return self._open_queue(name, capacity, acknowledge, retunes=maxsize is not None)
+        if (replicas := replication_factor) is not None:
+            replicas = check_count("replication_factor", replicas, 1, self._handle.replicas)
+        return self._open_queue(name, capacity, acknowledge, maxsize is not None, replicas)
 
     def _open_queue(
-        self, name: str, maxsize: int, acknowledge: bool | None, retunes: bool = False
+        self,
+        name: str,
+        maxsize: int,
+        acknowledge: bool | None,
+        retunes: bool = False,
+        replicas: int | None = None,
     ) -> Queue:
         """Unless it `retunes`, as for a pickled handle, `maxsize` applies only to a new queue."""
         from dsm_native._store.sync import queue_settings
         from dsm_native._store.sync.queues import Queue
 
         handle, name = self._handle, check_object_name(name)
-        stored = queue_settings.read_settings(handle, name) or (maxsize, False)
+        stored = queue_settings.read_settings(handle, name) or (maxsize, False, 0)
         acknowledges = stored[1] if acknowledge is None else bool(acknowledge)
-        opened: Queue = Queue(handle, name, maxsize if retunes else stored[0], acknowledges)
-        self._agree("queue", name, acknowledge=(acknowledge, bool(opened.acknowledge)))
+        bound = maxsize if retunes else stored[0]
+        opened: Queue = Queue(handle, name, bound, acknowledges, replicas or stored[2])
+        self._agree(
+            "queue",
+            name,
+            acknowledge=(acknowledge, bool(opened.acknowledge)),
+            replication_factor=(replicas, opened.replication_factor),
+        )
         opened._remove_orphans()
         if retunes:
             self._retune(opened, "maxsize of queue", maxsize)
-        queue_settings.write_settings(handle, name, opened.maxsize, bool(opened.acknowledge))
+        settings = opened.maxsize, bool(opened.acknowledge), opened._settings[2]
+        queue_settings.write_settings(handle, name, *settings)
         return opened
 
     def channel(

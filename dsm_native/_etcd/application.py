@@ -275,7 +275,12 @@ class Application:
         return EtcdCounter(self, check_object_name(name))
 
     def queue(
-        self, name: str, maxsize: Count | None = None, acknowledge: bool | None = None
+        self,
+        name: str,
+        maxsize: Count | None = None,
+        acknowledge: bool | None = None,
+        *,
+        replication_factor: Count | None = None,
     ) -> EtcdQueue:
         """Open or create a first-in, first-out queue that all machines share.
 
@@ -285,6 +290,7 @@ class Application:
                 than before changes the existing queue for all processes, and discards no item.
             acknowledge: Whether items must be acknowledged. An item is delivered again seven to ten
                 seconds after its consumer is killed, stopped or disconnected.
+            replication_factor: Ignored, because each etcd member has a replica.
 
         Returns:
             The `EtcdQueue`.

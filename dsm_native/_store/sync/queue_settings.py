@@ -41,7 +41,7 @@ def read_settings(handle: Handle, name: str) -> Settings | None:
 
 
 def write_settings(
-    handle: Handle, name: str, maxsize: int, acknowledge: bool, replicas: int = 0
+    handle: Handle, name: str, maxsize: int, acknowledge: bool, replicas: int
 ) -> None:
     """Record the settings of a queue that has just been opened or deleted."""
     settings, now = (maxsize, acknowledge, replicas), time.time_ns()

@@ -344,7 +344,7 @@ def test_a_plain_queue_under_random_kills(shared):
 @pytest.mark.parametrize("acknowledge", [False, True])
 def test_large_items_under_random_kills_keep_their_order_and_leak_nothing(nodeless, acknowledge):
     """The bound holds, each producer's items leave in order, and a shutdown ends the consumer."""
-    queue = nodeless.queue("large", 3, acknowledge)
+    queue = nodeless.queue("large", 3, acknowledge, replication_factor=1)
     latest, faults = nodeless.region("latest"), nodeless.counter("faults")
 
     def produce(serial):
