@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from dsm_native._native import upstream
-from dsm_native._native.forks import note_interrupt, was_interrupted
+from dsm_native._native.ctrl_c import note_interrupt, was_interrupted
 
 # These run while the program's threads, temporary files and log handlers still exist.
 EARLY_STEPS = (

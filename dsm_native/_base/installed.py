@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import enum
 import os
 import sys
 
-_STANDARD_FOLDER = os.path.dirname(getattr(os, "__file__", "\0/")) + "/"
+_STANDARD_FOLDER = os.path.dirname(enum.__file__ or os.devnull) + "/"
 
 
 def is_installed(name: str, path: str | None) -> bool:

@@ -30,7 +30,7 @@ from dsm_native._base.log_batches import flush_lines
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.sockets import open_pair, open_socket
 from dsm_native._native import steady_time as time
-from dsm_native._native.forks import is_readable
+from dsm_native._native.polling import is_readable
 
 STALL_S = 10.0
 BACKLOG_BYTES = 64 << 20

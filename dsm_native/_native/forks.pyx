@@ -107,6 +107,3 @@ if notice_forks(catch_up):
     raise MemoryError("cannot register a fork handler")
 os.register_at_fork(before=_announce_fork, after_in_parent=_finish_fork,
                     after_in_child=_finish_fork)
-
-include "ctrl_c.pxi"
-include "polling.pxi"

@@ -28,7 +28,7 @@ from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.forks import note_submission, was_interrupted
+from dsm_native._native.ctrl_c import note_submission, was_interrupted
 from dsm_native._native.tasks.call_queue import CALL, STARMAP, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
@@ -367,7 +367,7 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         program = Program(
             self._errors, initializer, initargs, max_tasks_per_child, threads, **limits
         )
-        self._defaults = program._defaults
+        self._defaults = program.defaults
         # A future that is sent cannot be canceled, so no more are sent than by the standard class.
         self._supervisor = _ExecutorSupervisor(
             context.Process, program, self._packer, count, 2 * count + 1

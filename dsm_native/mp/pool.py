@@ -148,7 +148,7 @@ class Pool(standard.Pool, Diagnosis):
         self._named = packer.script.named
         initializer, self._recycles = packer.wrap_initializer(), maxtasksperchild is not None
         program = Program(PoolErrors(), initializer, initargs, maxtasksperchild, threads, **limits)
-        self._defaults = program._defaults  # its jobs wait for the log records there
+        self._defaults = program.defaults  # its jobs wait for the log records there
         self._supervisor = supervisor = Supervisor(
             partial(_create_worker, self.Process, self._ctx),
             program,

@@ -36,11 +36,11 @@ class Program:
         self.errors, self.max_calls, self.threads = errors, max_calls, threads
         self.initializer, self.initargs = initializer, initargs
         self.retries, self.task_timeout, self.memory_limit = _check_limits(**limits)
-        self._defaults, self._description = Defaults(), NO_DEFAULTS
+        self.defaults, self._description = Defaults(), NO_DEFAULTS
         self._starts = 0
 
     def __getstate__(self) -> Any:
-        state = vars(self) | {"_defaults": None}
+        state = vars(self) | {"defaults": None}
         function = getattr(self.initializer, "function", self.initializer)
         owner = getattr(function, "__self__", None)  # as of `numpy.random.seed`
         may_refer = "scipy.stats" in sys.modules or reduce_global_generator(owner)
@@ -49,16 +49,16 @@ class Program:
     def start_worker(self, process: Any, workers: int) -> None:
         """Start one of that many processes, whose target is `run`. Starts must not overlap."""
         method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
-        self._description = self._defaults.describe(method == "fork", self._starts >= workers)
+        self._description = self.defaults.describe(method == "fork", self._starts >= workers)
         self._starts += 1
         with pausing_handlers() if method == "fork" else nullcontext():
             self.threads.start_worker(process, method, workers)
         if method != "fork" or self._starts >= workers:  # the first forks copy no thread
-            self._defaults.serve()
+            self.defaults.serve()
 
     def close(self) -> None:
         """Handle the last log records of the workers, which have exited."""
-        self._defaults.close()
+        self.defaults.close()
 
     def run(
         self, calls: Descriptor, place: tuple[int, int, int], results: Descriptor, start: int

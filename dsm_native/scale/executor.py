@@ -30,7 +30,7 @@ from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
 from dsm_native._base.worker_defaults import deliver_records, describe_logging
 from dsm_native._etcd.application import observed_revisions
-from dsm_native._native.forks import note_submission, note_wait
+from dsm_native._native.ctrl_c import note_submission, note_wait
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.weak_set import WeakSet

@@ -34,7 +34,7 @@ from dsm_native._base.restart import describe_exit
 from dsm_native._base.threads import Thread, green
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.forks import note_wait
+from dsm_native._native.ctrl_c import note_wait
 from dsm_native._native.parsing import Duration
 from dsm_native._native.tasks.actor_calls import (
     LOST,

@@ -8,7 +8,7 @@ from concurrent import futures
 from typing import Any, TypeVar
 
 from dsm_native._base.deadline import deadline_after, time_left
-from dsm_native._native.forks import note_wait
+from dsm_native._native.ctrl_c import note_wait
 from dsm_native._native.parsing import Duration
 from dsm_native._native.tasks.actor_calls import CANCELLED as CANCELLED
 from dsm_native._native.tasks.actor_calls import ERROR as ERROR

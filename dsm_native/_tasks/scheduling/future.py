@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 from dsm_native._base.giving_up import note_timeout
 from dsm_native._base.threads import guarded
 from dsm_native._base.validation import check_flag
-from dsm_native._native.forks import note_interrupt, note_wait
+from dsm_native._native.ctrl_c import note_interrupt, note_wait
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks import task_lock
 from dsm_native._native.tasks.completion import Condition, call_holding, complete, keep

@@ -22,7 +22,7 @@ from dsm_native._base.spare_nodes import remove_idle, with_added_nodes
 from dsm_native._base.task_settings import TaskSettings
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
-from dsm_native._native.forks import note_submission
+from dsm_native._native.ctrl_c import note_submission
 from dsm_native._native.tasks.mailbox import ERROR, ITEM_PICKLE, REFUSED, plain
 from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
 from dsm_native._native.weak_set import WeakSet

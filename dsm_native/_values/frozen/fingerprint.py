@@ -30,6 +30,7 @@ from types import (
 )
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.installed import is_installed
 from dsm_native._native.frozen.frozen import hash_bytes
 from dsm_native._values.frozen.bytecode import Chain, describe_literal, hash_text, summarize
 from dsm_native._values.frozen.program import (
@@ -46,7 +47,6 @@ from dsm_native._values.frozen.program import (
     find_value_package,
     is_generated,
     is_indivisible,
-    is_installed,
     is_lazy_settings,
     is_type_expression,
     may_hold_code,

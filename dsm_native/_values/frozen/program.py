@@ -18,6 +18,8 @@ from itertools import islice
 from types import CellType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
+from dsm_native._base.installed import is_installed
+
 ABSENT: Any = object()
 IGNORED = "mutable"  # the description of an object that does not count
 FROZEN_DICT = getattr(builtins, "frozendict", None)  # of Python 3.15, as is `_LAZY_IMPORT`
@@ -31,7 +33,6 @@ LITERALS = {str, int, float, bool, type(None), complex, range, type(...)}
 _HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8
 _PARTS_MAX = 1000  # among which release 0.9.0 has searched for code in a container
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)
-_STANDARD_FOLDER = os.path.dirname(enum.__file__ or os.devnull) + "/"
 # The immutable types of libraries, by package.
 _VALUES = {
     "datetime": ("date", "time", "timedelta", "tzinfo"),
@@ -52,17 +53,6 @@ _VALUE_NAMES = {name for names in _VALUES.values() for name in names}
 _INDIVISIBLE: tuple[type, ...] = (str, int, float, bytes, enum.Enum, type, ModuleType, property)
 _INDIVISIBLE += FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial
 _INDIVISIBLE += types.GenericAlias, types.UnionType, complex, range, slice, type(None)
-
-
-def is_installed(name: str, path: str | None) -> bool:
-    """Return whether a module belongs to Python, to this package or to another installed one."""
-    package = name.partition(".")[0]
-    if package in ("__main__", "__mp_main__", "dsm_native"):
-        return package == "dsm_native"
-    if not isinstance(path, str):
-        return package in sys.stdlib_module_names or package in sys.builtin_module_names
-    is_in_packages = "/site-packages/" in path or "/dist-packages/" in path
-    return is_in_packages or path.startswith(_STANDARD_FOLDER)
 
 
 def read_attributes(value: Any) -> dict[str, Any]:
