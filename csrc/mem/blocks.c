@@ -221,7 +221,8 @@ void dsm_blocks_trim(const dsm_blocks *table, bool is_complete) {
   if (has_pages) schedule_trim(table);
 }
 
-void dsm_blocks_end(const dsm_blocks *table) {
+void dsm_blocks_end(const dsm_blocks *table, uint64_t start) {
+  dsm_os_memory_file_discard(table->file, start, DSM_BLOCKS_START - start);
   empty_abandoned(table);
   for (uint32_t index = 0; index < count_blocks(table); index++) {
     uint64_t state = state_of(table, index);

@@ -85,7 +85,8 @@ bool dsm_blocks_may_idle(const dsm_blocks *table, uint32_t index, uint64_t bound
  * `is_complete`, it empties all idle ones. */
 bool dsm_blocks_trim_due(const dsm_blocks *table);
 void dsm_blocks_trim(const dsm_blocks *table, bool is_complete);
-/* Empties every block that no live process holds, because no message will be read any more. */
-void dsm_blocks_end(const dsm_blocks *table);
+/* Frees the file from `start` on, because no message will be read any more. Only the blocks that
+ * live processes hold stay. Their mappings keep the file alive. */
+void dsm_blocks_end(const dsm_blocks *table, uint64_t start);
 
 #endif

@@ -17,7 +17,8 @@
 #define SLEEPERS_MAX 4096u
 
 _Static_assert(sizeof(dsm_fifo_shm) <= DSM_FIFO_BLOCKS_TABLE &&
-                   DSM_FIFO_BLOCKS_TABLE + sizeof(dsm_blocks_shm) <= CHUNK_BYTES,
+                   DSM_FIFO_BLOCKS_TABLE + sizeof(dsm_blocks_shm) <= CHUNK_BYTES &&
+                   DSM_FIFO_HEADER_BYTES == CHUNK_BYTES,
                "the header and the table of blocks take the place of one chunk");
 
 bool dsm_fifo_open(dsm_fifo *fifo, int file, int event, uint64_t capacity) {
@@ -156,11 +157,6 @@ void dsm_fifo_shut(dsm_fifo *fifo) {
 
 bool dsm_fifo_is_shut(const dsm_fifo *fifo) {
   return dsm_load_acquire_u32(&fifo->shared->is_shut);
-}
-
-void dsm_fifo_end(dsm_fifo *fifo) {
-  dsm_os_memory_file_discard(fifo->file, CHUNK_BYTES, DSM_BLOCKS_START - CHUNK_BYTES);
-  dsm_blocks_end(fifo->blocks);
 }
 
 bool dsm_fifo_stalled(const dsm_fifo *fifo, dsm_fifo_role end) {

@@ -25,6 +25,7 @@
 #define DSM_FIFO_CONSUMERS 4096u
 #define DSM_FIFO_RESERVATIONS 256u
 #define DSM_FIFO_BLOCKS_TABLE (3 * DSM_BLOCKS_TABLE_ALIGNMENT) /* its offset in the file */
+#define DSM_FIFO_HEADER_BYTES (4 * DSM_BLOCKS_TABLE_ALIGNMENT)
 
 /* An end, or the event that a thread waits for: space, a message, or the end of all tasks. */
 typedef enum dsm_fifo_role { DSM_FIFO_PUT, DSM_FIFO_GET, DSM_FIFO_JOIN } dsm_fifo_role;
@@ -108,9 +109,6 @@ bool dsm_fifo_end_dead_reservations(dsm_fifo *fifo);
 /* Refuses further puts for good, and wakes both ends. It needs the producers' mutex. */
 void dsm_fifo_shut(dsm_fifo *fifo);
 bool dsm_fifo_is_shut(const dsm_fifo *fifo);
-/* Frees the pages of all messages, because no process has the FIFO any more. Only the mapping of a
- * block can keep the file alive. */
-void dsm_fifo_end(dsm_fifo *fifo);
 
 /* A trim frees the pages of the slots that have been unused since the previous one, and trims the
  * blocks. It needs no lock, and leaves the slots alone while a producer is at work. */

@@ -83,6 +83,13 @@ uint64_t dsm_fifo_end_lost_tasks(dsm_fifo *fifo) {
   return lost - earlier;
 }
 
+uint64_t dsm_fifo_open_tasks(const dsm_fifo *fifo) {
+  uint64_t ended = dsm_load_acquire_u64(&fifo->shared->done_tasks);
+  ended += dsm_load_acquire_u64(&fifo->shared->lost_tasks);
+  uint64_t added = dsm_load_acquire_u64(&fifo->shared->ends[DSM_FIFO_PUT].count);
+  return added > ended ? added - ended : 0;
+}
+
 uint64_t dsm_fifo_completions(const dsm_fifo *fifo) {
   return dsm_load_acquire_u64(&fifo->shared->completions);
 }

@@ -5,7 +5,7 @@
  * while each process finishes its own tasks. Once a process finishes another's task, or leaves one
  * open on purpose, the FIFO is "delegated" and no further task is lost.
  *
- * All functions but dsm_fifo_completions need the consumers' mutex.
+ * All functions but the last two need the consumers' mutex.
  */
 #ifndef DSM_MEM_FIFO_TASKS_H
 #define DSM_MEM_FIFO_TASKS_H
@@ -24,6 +24,8 @@ bool dsm_fifo_finish_task(dsm_fifo *fifo, uint32_t consumer);
 void dsm_fifo_discard_task(dsm_fifo *fifo);
 /* Ends the open tasks if all of them belong to killed consumers, and returns their number. */
 uint64_t dsm_fifo_end_lost_tasks(dsm_fifo *fifo);
+/* The tasks that are neither done nor lost. */
+uint64_t dsm_fifo_open_tasks(const dsm_fifo *fifo);
 /* How often the last open task has ended. A joiner must notice that even if a put follows. */
 uint64_t dsm_fifo_completions(const dsm_fifo *fifo);
 

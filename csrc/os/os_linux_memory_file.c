@@ -86,6 +86,10 @@ uint64_t dsm_os_memory_file_identify(int file) {
   return fstat(file, &info) == 0 ? info.st_ino : 0;
 }
 
+int dsm_os_memory_file_duplicate(int file) {
+  return fcntl(file, F_DUPFD_CLOEXEC, 3);
+}
+
 /* An event counter is always writable, and epoll forgets it with its last descriptor. */
 int dsm_os_event_watch(int event) {
   int watch = epoll_create1(EPOLL_CLOEXEC);
@@ -97,8 +101,5 @@ int dsm_os_event_watch(int event) {
 
 bool dsm_os_event_is_gone(int watch) {
   struct epoll_event found;
-  if (watch < 0) return false;
-  bool is_gone = epoll_wait(watch, &found, 1, 0) == 0;
-  close(watch);
-  return is_gone;
+  return epoll_wait(watch, &found, 1, 0) == 0;
 }

@@ -26,9 +26,11 @@ bool dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes);
 /* The file's inode, or 0 if the descriptor is closed. */
 uint64_t dsm_os_memory_file_identify(int file);
 
-/* Finds out whether the descriptor of an event counter was the last one in any process. Call the
- * first function, close the descriptor, and pass the result to the second. If in doubt, it was not.
- */
+/* Returns another descriptor of the file, or -1. */
+int dsm_os_memory_file_duplicate(int file);
+
+/* Returns a descriptor that watches an event counter without keeping it open, or -1. The second
+ * function gets it, and returns whether all processes have closed that counter. */
 int dsm_os_event_watch(int event);
 bool dsm_os_event_is_gone(int watch);
 

@@ -89,6 +89,11 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
         """
         self._fifo.shut_down(immediate)
 
+    @property
+    def is_shutdown(self) -> bool:
+        """Whether any process has called `shutdown`."""
+        return self._fifo.is_shut
+
     def qsize(self) -> int:
         """Return the number of items."""
         return len(self._fifo)
@@ -141,7 +146,7 @@ class _Reader:
         return int(self._fifo.event.fileno())
 
     def poll(self, timeout: float | None = 0) -> bool:
-        return self._fifo.poll(timeout)
+        return self._fifo.poll(timeout) or self._fifo.is_shut
 
     def recv(self) -> Any:
         return self._fifo.get(True, None)
@@ -168,6 +173,11 @@ class JoinableQueue(Queue, standard.JoinableQueue):  # type: ignore[type-arg]
         if self._closed:
             raise ValueError(f"Queue {self!r} is closed")
         return self._fifo.get(block, timeout, self._consumer.get().number)
+
+    @property
+    def unfinished_tasks(self) -> int:
+        """The number of items for which `join` waits."""
+        return self._fifo.open_tasks
 
     def task_done(self) -> None:
         """Report that one item has been processed.

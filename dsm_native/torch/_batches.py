@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from functools import partial
+from queue import Empty
 from typing import Any
 
 import torch
@@ -20,21 +22,37 @@ from dsm_native._values.arrays.tensor_copies import is_dense, reduce_to_copy
 from dsm_native.mp.queues import Queue
 
 _destination: ContextVar[TensorQueue | None] = ContextVar("destination", default=None)
+_reduce = partial(reduce_to_copy, expands=True)
 
 
 class TensorQueue(Queue):
-    """A queue that copies the elements of all CPU tensors, even of those in shared memory."""
+    """A queue that copies the elements of all CPU tensors, even of those in shared memory.
+
+    Attributes:
+        batches: For a worker's queue of indices, the queue into which that worker puts its batches.
+    """
+
+    batches: TensorQueue | None = None
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        """Remove and return the oldest item. An idle worker frees the blocks of its batches."""
+        try:
+            return super().get(block, timeout)
+        except Empty:
+            if self.batches is not None:
+                self.batches._fifo.poll(0)
+            raise
 
     def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
         """Append a copy of an item. A worker replaces an unpicklable batch by its error."""
         if self._closed:
             raise ValueError(f"Queue {self!r} is closed")
         try:
-            self._fifo.put(obj, block, timeout, reduce_to_copy)
+            self._fifo.put(obj, block, timeout, _reduce)
         except Exception:
             if (worker := data.get_worker_info()) is None:
                 raise
-            self._fifo.put((obj[0], wrap_loader_error(worker.id)), block, timeout, reduce_to_copy)
+            self._fifo.put((obj[0], wrap_loader_error(worker.id)), block, timeout, _reduce)
 
     def collate(self, function: Callable[[Any], Any], samples: Any) -> Any:
         """Return a batch that the caller will put into this queue, and then drop."""

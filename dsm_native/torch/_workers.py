@@ -121,5 +121,5 @@ def _run_worker(loop: Callable[..., None], /, *args: Any, **options: Any) -> Non
     replace_stacking()  # a data set may collate its own batches
     queues = [one for one in args if type(one) is TensorQueue]  # of indices, and then of batches
     for collator in [one for one in args if type(one) is Collator and queues]:
-        collator.queue = queues[-1]
+        collator.queue = queues[0].batches = queues[-1]
     loop(*args, **options)

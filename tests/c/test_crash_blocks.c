@@ -124,7 +124,7 @@ static void test_a_kill_loses_no_memory_and_no_other_item(void) {
     dsm_blocks_trim(&table, true);
     CHECK_EQUAL(count_blocks_with_pages(), 1 + CAPACITY);
     release(get());
-    dsm_fifo_end(&fifo);
+    dsm_blocks_end(&table, DSM_FIFO_HEADER_BYTES);
     CHECK_EQUAL(count_blocks_with_pages(), 1);
     CHECK(is_filled(&retained, 1));
     release(retained);

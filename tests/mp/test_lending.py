@@ -156,6 +156,32 @@ def test_an_array_outlives_its_queue_and_holds_no_other_memory():
         assert count_mib(file) == 0
 
 
+def test_unread_items_are_freed_although_another_process_had_the_queue_longer():
+    queues, other = [mp.Queue()], mp.Queue()
+    for number in range(8):
+        queues[0].put(create(number, 4 * MIB))
+    with child(signal.pause):
+        array = queues[0].get()
+        number = os.dup(queues[0]._fifo.file.fileno())
+        queues.clear()
+
+    def is_freed():
+        pass_on(other, create(0))
+        return count_mib(file) == 4
+
+    with open(number, "rb") as file:
+        eventually(is_freed, "only the array is left")
+    assert np.array_equal(array, create(0, 4 * MIB))
+
+
+def test_retained_items_do_not_hold_much_larger_blocks():
+    queue, retained = mp.Queue(), []
+    for number in range(20):
+        pass_on(queue, create(0, 4 * MIB))
+        retained.append(pass_on(queue, create(number, 2 * MIB + 8)))
+    assert sum(map(is_lent, retained)) <= 3
+
+
 def test_dropping_a_queue_leaves_its_items_to_the_other_processes():
     queues, is_dropped = [mp.Queue()], CONTEXT.Event()
     queues[0].put(create(1))

@@ -467,6 +467,7 @@ def test_shutdown_wakes_producers_and_ends_the_queue(immediate):
         queue.shutdown(immediate)
         producer.join()
     assert producer.exitcode == 0
+    assert (queue.is_shutdown, queue.unfinished_tasks) == (True, 0 if immediate else 3)
     for item in [] if immediate else items:
         assert queue.get() == item
         queue.task_done()
@@ -489,6 +490,7 @@ def test_shutdown_wakes_all_consumers_and_pollers():
         other.join()
     assert one.exitcode == other.exitcode == 0
     assert wait([reader], 0) == [reader]
+    assert reader.poll()
 
 
 def test_tensors_outlive_their_producer_and_hold_only_their_own_elements():
@@ -525,3 +527,28 @@ def test_a_tensor_that_is_shared_on_purpose_stays_shared_when_it_is_passed_on():
     with child(own_a_tensor):
         back.put(there.get(timeout=TIMEOUT_S))
         assert there.get(timeout=TIMEOUT_S) == [1, 1, 1]
+
+
+def test_an_empty_tensor_can_grow_and_an_expanded_one_stays_small():
+    torch = pytest.importorskip("torch")
+    queue = mp.Queue()
+    queue.put((torch.empty(0), torch.arange(100).expand(1000, -1)))
+    empty, expanded = queue.get()
+    assert torch.ones(3, out=empty).tolist() == [1, 1, 1]
+    assert expanded.untyped_storage().nbytes() == 800
+    assert expanded[999].equal(torch.arange(100))
+
+
+@pytest.mark.parametrize("is_retained", [False, True])
+def test_slices_of_an_inherited_shared_tensor_outlive_their_producer(is_retained):
+    torch = pytest.importorskip("torch")
+    queue, start, tensors = mp.Queue(), mp.Queue(), [torch.arange(4).share_memory_()]
+    with child(lambda: start.get() and queue.put(tensors[0].split(2))) as producer:
+        if not is_retained:
+            tensors.clear()
+        start.put(True)
+        producer.join()
+    parts = queue.get()
+    assert [part.tolist() for part in parts] == [[0, 1], [2, 3]]
+    parts[1].zero_()
+    assert [tensor.tolist() for tensor in tensors] == [[0, 1, 0, 0]] * is_retained

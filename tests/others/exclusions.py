@@ -45,6 +45,7 @@ EXCLUDED = {
     "executors.py::DeadlockTest::test_error_at_task_unpickle": ALONE,
     "executors.py::DeadlockTest::test_exit_at_task_unpickle": ALONE,
     "executors.py::DeadlockTest::test_*_during_result_unpickle_in_result_handler": ALONE,
+    "mp_queues.py::*::test_queue_feeder_*": "put() raises for an item that cannot be pickled",
     "mp.py::*::test_pool_worker_lifetime": PRIVATE,
     "mp.py::*::test_del_shutdown": PRIVATE,
     "mp.py::*::test_shutdown_no_wait": PRIVATE,

@@ -24,9 +24,16 @@ class ManagerQueueTest(QueueTest):
         self.type2test = self.enterContext(dsm.mp.Manager()).Queue
 
 
-for name in dir(QueueTest):  # the manager's queue differs only in its waits
+class MpQueueTest(QueueTest):
+    def setUp(self):
+        super().setUp()
+        self.type2test = dsm.mp.JoinableQueue
+
+
+for name in dir(QueueTest):  # other suites have the other calls of these queues
     if name.startswith("test_") and not name.startswith("test_shutdown"):
         setattr(ManagerQueueTest, name, None)
+        setattr(MpQueueTest, name, None)
 
 
 class SimpleQueueTest(test_queue.BaseSimpleQueueTest, unittest.TestCase):

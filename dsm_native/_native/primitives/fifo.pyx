@@ -23,7 +23,8 @@ include "../greenlets.pxi"
 
 
 cdef extern from "mem/fifo_tasks.h" nogil:
-    const uint32_t DSM_FIFO_CONSUMERS, DSM_FIFO_RESERVATIONS, DSM_FIFO_BLOCKS_TABLE
+    const uint32_t DSM_FIFO_CONSUMERS, DSM_FIFO_RESERVATIONS
+    const uint32_t DSM_FIFO_BLOCKS_TABLE, DSM_FIFO_HEADER_BYTES
     uint64_t dsm_load_acquire_u64(const dsm_atomic_u64 *word)
     ctypedef struct dsm_fifo_shm:
         uint64_t capacity
@@ -55,7 +56,6 @@ cdef extern from "mem/fifo_tasks.h" nogil:
     bint dsm_fifo_end_dead_reservations(dsm_fifo *fifo)
     void dsm_fifo_shut(dsm_fifo *fifo)
     bint dsm_fifo_is_shut(const dsm_fifo *fifo)
-    void dsm_fifo_end(dsm_fifo *fifo)
     bint dsm_fifo_stalled(const dsm_fifo *fifo, dsm_fifo_role end)
     void dsm_fifo_note_closing(dsm_fifo *fifo)
     bint dsm_fifo_trim_due(const dsm_fifo *fifo)
@@ -68,11 +68,11 @@ cdef extern from "mem/fifo_tasks.h" nogil:
     bint dsm_fifo_finish_task(dsm_fifo *fifo, uint32_t consumer)
     uint64_t dsm_fifo_end_lost_tasks(dsm_fifo *fifo)
     void dsm_fifo_discard_task(dsm_fifo *fifo)
+    uint64_t dsm_fifo_open_tasks(const dsm_fifo *fifo)
     uint64_t dsm_fifo_completions(const dsm_fifo *fifo)
 
 cdef extern from "os/os_memory_file.h" nogil:
     int dsm_os_event_watch(int event)
-    bint dsm_os_event_is_gone(int watch)
 
 cdef enum:
     UNBOUNDED = 1 << 30  # no queue reaches such a capacity
@@ -120,18 +120,25 @@ cdef class Fifo:
         self.fifo.blocks = &self.blocks.account.table
 
     def __dealloc__(self):
-        # A retained array keeps the file alive, so the last process frees the rest of it.
         cdef int watch
         if self.blocks is not None:
             if self.blocks.is_used() and self.blocks.has_file():
                 watch, self.event = dsm_os_event_watch(self.fifo.event), None
-                if dsm_os_event_is_gone(watch):
-                    dsm_fifo_end(&self.fifo)
+                if watch >= 0:
+                    self.blocks.end_with(watch, DSM_FIFO_HEADER_BYTES)
             self.blocks.close()
         dsm_fifo_close(&self.fifo)
 
     def __reduce__(self):
         return Fifo, (self.file, self.event)
+
+    @property
+    def is_shut(self):
+        return dsm_fifo_is_shut(&self.fifo)
+
+    @property
+    def open_tasks(self):
+        return dsm_fifo_open_tasks(&self.fifo)
 
     def __len__(self):
         return dsm_fifo_length(&self.fifo)

@@ -24,11 +24,11 @@ cdef extern from "mem/blocks.h" nogil:
         dsm_blocks_shm *shared
         dsm_holder *holder
         int file
-    const uint64_t DSM_BLOCK_BYTES_MIN, DSM_BLOCKS_START, DSM_BLOCKS_TABLE_ALIGNMENT
+    const uint64_t DSM_BLOCK_BYTES_MIN, DSM_BLOCKS_TABLE_ALIGNMENT
     void dsm_blocks_drop(const dsm_blocks *table, uint64_t ticket) noexcept
     bint dsm_blocks_trim_due(const dsm_blocks *table) noexcept
     void dsm_blocks_trim(const dsm_blocks *table, bint is_complete) noexcept
-    void dsm_blocks_end(const dsm_blocks *table) noexcept
+    void dsm_blocks_end(const dsm_blocks *table, uint64_t start) noexcept
 
 # A part's word has its size, then the index of its block plus 1 or else 0, and then these flags.
 cdef enum:
@@ -54,8 +54,16 @@ cdef struct Mapping:
 cdef struct Account:  # the loans of one table in this process
     dsm_blocks table
     uint64_t count, size
+    uint64_t waste      # the part of `size` that no buffer uses
+    uint64_t trim_size  # the `size` at which the heap was last trimmed
     uint64_t resume_ns  # no loan starts before this time
-    bint has_returned  # whether a loan has ever ended
+    bint has_returned, has_refused  # whether a loan has ever ended, or been refused
+
+cdef struct Ending:  # a closed queue that other processes still have
+    dsm_blocks table
+    uint64_t inode, start
+    int watch
+    Ending *next
 
 cdef struct Holding:  # what the fork handler needs of a `Block`
     Mapping mapping
@@ -63,6 +71,7 @@ cdef struct Holding:  # what the fork handler needs of a `Block`
     PyObject *draft  # its block, while that may be sent without a copy
     Holding *previous
     Holding *next
+    uint64_t waste
     uint32_t index
     bint is_held, is_lent
 
@@ -71,6 +80,7 @@ cdef struct Holding:  # what the fork handler needs of a `Block`
 cdef class Blocks:
     cdef Account account
     cdef Mapping *mappings  # of the blocks that this process has used before, by index
+    cdef Ending ending      # which is listed while it has a `start`
     cdef uint64_t inode
     cdef uint64_t bound     # of the process's loans, or 0 before the memory budget is read
     cdef bint is_limited, is_closed, has_drafts
@@ -82,6 +92,7 @@ cdef class Blocks:
     cdef bint has_file(self) noexcept
     cdef bint is_used(self) noexcept
     cdef void close(self) noexcept
+    cdef void end_with(self, int watch, uint64_t start) noexcept
     cdef void read_budget(self) noexcept
     cdef Block take(self, uint64_t word, bint may_release_gil)
     cdef Block find_draft(self, const void *start, uint64_t size)

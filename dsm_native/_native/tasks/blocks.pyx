@@ -7,7 +7,8 @@
 #   I  a loan behaves as private memory. Before any fork, each one is detached: it becomes private
 #      memory at the same address. No loan starts until the fork is over
 #   I  a `Block` owns its mapping, and returns it to `Blocks.mappings` for the next use
-#   I  `guard` protects the loans and those mappings. Its holder never waits for the GIL
+#   I  `guard` protects the loans, those mappings and the endings. Its holder never waits for the
+#      GIL
 #   I  a forked child holds none of its parent's blocks, because a state names the process
 #
 # Any thread may use a `Blocks`. A `Block` that is no loan belongs to one thread.
@@ -58,12 +59,18 @@ cdef extern from "os/os_memory_file.h" nogil:
     cbool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t size) noexcept
     void dsm_os_memory_file_prepare(void *target, uint64_t size) noexcept
     uint64_t dsm_os_memory_file_identify(int file) noexcept
+    int dsm_os_memory_file_duplicate(int file) noexcept
+    cbool dsm_os_event_is_gone(int watch) noexcept
+
+cdef extern from "os/os_heap.h" nogil:
+    void dsm_os_heap_trim() noexcept
 
 cdef extern from "mem/blocks.h" nogil:
     const uint32_t DSM_BLOCKS
     uint8_t *dsm_os_map(int descriptor, uint64_t offset, uint64_t size, cbool shared) noexcept
     void dsm_os_unmap(uint8_t *start, uint64_t size) noexcept
     uint64_t dsm_load_relaxed_u64(const dsm_atomic_u64 *word) noexcept
+    void dsm_os_close(int descriptor) noexcept
     uint64_t dsm_os_monotonic_ns() noexcept
     uint64_t dsm_block_offset(uint32_t index) noexcept
     uint32_t dsm_blocks_take(const dsm_blocks *table, uint64_t size, cbool *is_new) noexcept
@@ -79,6 +86,10 @@ cdef enum:
     # A receiver that retains all items gains nothing, so its loans stop at both of these.
     FIRST_LOANS = 2
     FIRST_LOAN_BYTES = 32 << 20
+    WASTE_SHARE = 16  # of further loans, which may lie beyond the ends of their buffers
+    WASTE_BYTES = 4 << 20
+    TRIM_STEP_BYTES = 16 << 20  # of new loans, for which the heap returns its free memory
+    ENDING_CHECK_NS = 10_000_000
     PAUSE_FACTOR = 20  # a detach costs several copies, so loans pause for this multiple of its time
     IDLE_SHARE = 4  # under a limit, a block that exceeds this part of the free memory is emptied
     CHECKED_BYTES_MIN = 8 << 20  # reading the budget would slow down smaller messages
@@ -89,6 +100,8 @@ cdef dsm_holder holder
 cdef Holding *loans = NULL
 cdef uint64_t lent_bytes = 0
 cdef int forks = 0  # that are in progress
+cdef Ending *endings = NULL
+cdef uint64_t checked_ns = 0  # when the endings were last checked
 
 
 # ---- the loans of the process; the first two functions need `guard` ------------------------------
@@ -102,6 +115,7 @@ cdef void start_loan(Holding *loan) noexcept nogil:
     lent_bytes += loan.mapping.memory.bytes
     loan.account.size += loan.mapping.memory.bytes
     loan.account.count += 1
+    loan.account.waste += loan.waste
 
 
 cdef void end_loan(Holding *loan) noexcept nogil:
@@ -116,6 +130,7 @@ cdef void end_loan(Holding *loan) noexcept nogil:
     lent_bytes -= loan.mapping.memory.bytes
     loan.account.size -= loan.mapping.memory.bytes
     loan.account.count -= 1
+    loan.account.waste -= loan.waste
 
 
 cdef void detach_loans() noexcept nogil:
@@ -157,6 +172,32 @@ cdef void continue_in_child() noexcept nogil:
 pthread_mutex_init(&guard, NULL)
 if pthread_atfork(detach_loans, continue_in_parent, continue_in_child):
     raise MemoryError("cannot register a fork handler")
+
+
+# ---- the end of a queue --------------------------------------------------------------------------
+#
+# A retained array keeps its whole file alive, with the unread messages. Its process therefore frees
+# those once no process has the queue. It checks that whenever it drops a queue or a block.
+
+cdef void check_endings(Ending *cancelled) noexcept:
+    global checked_ns
+    cdef Ending **link = &endings
+    cdef Ending *ending
+    cdef bint is_open
+    pthread_mutex_lock(&guard)
+    checked_ns = dsm_os_monotonic_ns()
+    while (ending := link[0]) != NULL:
+        is_open = dsm_os_memory_file_identify(ending.table.file) == ending.inode
+        if is_open and dsm_os_event_is_gone(ending.watch):
+            dsm_blocks_end(&ending.table, ending.start)
+        elif is_open and ending != cancelled:
+            link = &ending.next
+            continue
+        link[0], ending.start = ending.next, 0
+        if is_open:
+            dsm_os_close(ending.watch)
+            dsm_os_close(ending.table.file)
+    pthread_mutex_unlock(&guard)
 
 
 # ---- parts ---------------------------------------------------------------------------------------
@@ -212,6 +253,8 @@ cdef class Blocks:
 
     def __dealloc__(self):
         self.close()
+        if self.ending.start:
+            check_endings(&self.ending)
         if self.account.table.shared != NULL:
             dsm_os_unmap(<uint8_t *>self.account.table.shared, sizeof(dsm_blocks_shm))
 
@@ -225,6 +268,20 @@ cdef class Blocks:
         for index in range(0 if mappings == NULL else DSM_BLOCKS):
             dsm_os_block_unmap(&mappings[index].memory)
         free(mappings)
+
+    cdef void end_with(self, int watch, uint64_t start) noexcept:
+        # Frees the file from `start` on once the event counter is gone. This takes over `watch`.
+        global endings
+        self.ending = Ending(self.account.table, self.inode, start, watch, NULL)
+        self.ending.table.file = dsm_os_memory_file_duplicate(self.account.table.file)
+        if self.ending.table.file < 0:
+            self.ending.start = 0
+            dsm_os_close(watch)
+            return
+        pthread_mutex_lock(&guard)
+        self.ending.next, endings = endings, &self.ending
+        pthread_mutex_unlock(&guard)
+        check_endings(NULL)
 
     cdef bint has_file(self) noexcept:
         # A daemon closes all descriptors, and their numbers are reused.
@@ -358,6 +415,8 @@ cdef class Block:
         self.put_mapping_back()
         if own.is_held:
             dsm_blocks_release(&own.account.table, own.index, is_emptied)
+        if endings != NULL and dsm_os_monotonic_ns() - checked_ns > ENDING_CHECK_NS:
+            check_endings(NULL)
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
         PyBuffer_FillInfo(buffer, self, self.holding.mapping.memory.start, size_of(self.word), 0,
@@ -408,14 +467,27 @@ cdef class Block:
     cdef bint lend(self) noexcept:
         cdef Account *account = self.holding.account
         cdef uint64_t size = self.holding.mapping.memory.bytes
+        cdef uint64_t waste = size - size_of(self.word)
         pthread_mutex_lock(&guard)
-        cdef bint is_lent = not forks and lent_bytes + size <= self.blocks.bound and (
-            account.has_returned or account.count < FIRST_LOANS
-            or account.size + size <= FIRST_LOAN_BYTES)
-        is_lent &= dsm_os_monotonic_ns() >= account.resume_ns
+        cdef bint is_first = account.count < FIRST_LOANS
+        cdef bint is_lent = (
+            not forks and dsm_os_monotonic_ns() >= account.resume_ns
+            and lent_bytes + size <= self.blocks.bound
+            and (is_first or account.has_returned or account.size + size <= FIRST_LOAN_BYTES)
+            and (is_first
+                 or account.waste + waste <= WASTE_BYTES + (account.size + size) // WASTE_SHARE))
         if is_lent:
+            self.holding.waste = waste
             start_loan(&self.holding)
+        account.has_refused |= not is_lent
+        # Loans do not reuse the heap memory of earlier copies, which would add to the peak.
+        cdef bint trims = (account.has_returned and account.has_refused
+                           and account.size >= account.trim_size + TRIM_STEP_BYTES)
+        if trims:
+            account.trim_size = account.size
         pthread_mutex_unlock(&guard)
+        if trims:
+            dsm_os_heap_trim()
         return is_lent
 
     cdef void send(self, uint64_t ticket) noexcept:

@@ -1071,10 +1071,8 @@ cdef class OwnerEnd(QueueEnd):
 
         Results that the program has got stay as they are.
         """
-        cdef int file = self.blocks.account.table.file
         if self.blocks.is_used():
-            dsm_os_memory_file_discard(file, self.size, DSM_BLOCKS_START - self.size)
-            dsm_blocks_end(&self.blocks.account.table)
+            dsm_blocks_end(&self.blocks.account.table, self.size)
         else:
-            dsm_os_memory_file_truncate(file, self.size)
+            dsm_os_memory_file_truncate(self.blocks.account.table.file, self.size)
         self.blocks.close()

@@ -21,8 +21,8 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.tasks.blocks cimport (
-    DSM_BLOCKS_START, DSM_BLOCKS_TABLE_ALIGNMENT, Blocks, dsm_blocks_drop, dsm_blocks_end,
-    dsm_blocks_shm, dsm_blocks_trim, dsm_blocks_trim_due,
+    DSM_BLOCKS_TABLE_ALIGNMENT, Blocks, dsm_blocks_drop, dsm_blocks_end, dsm_blocks_shm,
+    dsm_blocks_trim, dsm_blocks_trim_due,
 )
 from dsm_native._native.tasks.spool cimport Span, Spool
 from dsm_native._native.values.messages cimport dumps, loads
@@ -62,7 +62,6 @@ cdef extern from "os/os_heap.h" nogil:
 cdef extern from "os/os_memory_file.h" nogil:
     void *dsm_os_memory_file_map(int file, uint64_t size) noexcept
     void dsm_os_memory_file_unmap(void *start, uint64_t size) noexcept
-    cbool dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t size) noexcept
     cbool dsm_os_memory_file_truncate(int file, uint64_t size) noexcept
 
 # mailbox.pxd also declares the rings, but a module that uses it imports the cluster's handle.

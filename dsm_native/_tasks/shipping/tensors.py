@@ -8,6 +8,7 @@ through this package. Any other tensor was sent here by another process, and is 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -45,6 +46,17 @@ def name_file(storage: Any) -> str:
     if not isinstance(location, int):
         return os.fsdecode(location[1])
     return os.readlink(f"/proc/self/fd/{location}") if location >= 0 else ""
+
+
+def find_at_creator(file: str) -> str:
+    """Return the link in /proc through which a tensor's creator still has its file, or ""."""
+    if found := _FILE_NAME.search(file):
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{found[1]}/fd") as links:
+            for link in links:
+                with contextlib.suppress(OSError):  # it has been closed
+                    if os.readlink(link) == file:
+                        return link.path
+    return ""
 
 
 def find_borrowed_storage(value: Any) -> Any:

@@ -21,8 +21,13 @@ def is_dense(tensor: Any) -> bool:
     return tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_quantized)
 
 
-def reduce_to_copy(value: Any) -> Any:
-    """Reduce a CPU tensor or storage to a private copy. This is a `reducer_override`."""
+def reduce_to_copy(value: Any, *, expands: bool = False) -> Any:
+    """Reduce a CPU tensor or storage to a private copy. This is a `reducer_override`.
+
+    Args:
+        value: Any object.
+        expands: Whether the receiver expands overlaps, so that `view` and in-place operations work.
+    """
     if type(value) is torch.UntypedStorage and value.device.type == "cpu" and value.nbytes():
         return _rebuild_storage, (_expose(value, value.nbytes()),)
     if not isinstance(value, torch.Tensor) or not value.is_cpu:
@@ -31,7 +36,7 @@ def reduce_to_copy(value: Any) -> Any:
         if not value.is_leaf:
             return NotImplemented  # PyTorch's reducer raises the error
         if is_dense(value):
-            return _reduce_plain(value)
+            return _reduce_plain(value, expands)
     if not _pickles_storage(value):
         return value.__reduce_ex__(4)
     plain = torch.Tensor.as_subclass(value, torch.Tensor)
@@ -49,10 +54,9 @@ def reduce_to_copy(value: Any) -> Any:
     return twin.__reduce_ex__(4)
 
 
-def _reduce_plain(tensor: Any) -> Any:
-    """The receiver expands any overlaps, so that `view` and in-place operations work."""
+def _reduce_plain(tensor: Any, expands: bool) -> Any:
     packed = _pack(tensor)
-    if packed[0].nbytes < tensor.nbytes:
+    if expands and packed[0].nbytes < tensor.nbytes:
         return _rebuild_expanded, (packed, torch.empty_like(tensor).stride())
     return _rebuild_tensor, packed
 
@@ -152,5 +156,7 @@ def _rebuild_tensor(
     elements: Any, dtype: Any, shape: Any, strides: Any, needs_grad: bool = False
 ) -> Any:
     tensor = torch.empty(0, dtype=dtype, device="cpu")
-    tensor.set_(_rebuild_storage(elements), 0, shape, strides)
+    # Only PyTorch's own memory can grow, as an empty tensor does as the `out` of an operation.
+    storage = _rebuild_storage(elements) if len(elements) else tensor.untyped_storage()
+    tensor.set_(storage, 0, shape, strides)
     return tensor.requires_grad_(needs_grad)
