@@ -102,8 +102,9 @@ class SQLite(_Store):
         UsageError: If an argument is invalid. Also at the first use, if the table exists with other
             columns or in another case. The tables are then unchanged.
         ForkedError: At each use, if C code forked this process while a store ran a statement. Also
-            if it has inherited the program's own connection to a file with a log, and the parent
-            has closed that connection before this process uses the store.
+            at a write, if it has inherited the program's own connection to a file with a log, and
+            the parent has closed that before this process uses the store. Reads then work until
+            another connection opens the file.
     """
 
     def __init__(self, path: AnyPath, table: str = "objects", *, timeout: Duration = 10.0) -> None:

@@ -105,8 +105,8 @@ cdef class _Link:
     cdef _Guard guard  # None for a writable file on a network
     cdef bint is_read_only  # whether this process lacks write access to the file or its directory
     cdef bint has_log  # whether the file uses a write-ahead log, which the guard has locked
-    # A reader that cannot create the log reads the file alone. The guard would retain the log of
-    # any writer, so the rows are right if there is still no log after the read.
+    # A reader that cannot create the log or its index reads the file alone. The guard would retain
+    # the log of any writer, so the rows are right if there is still no log after the read.
     cdef bint skips_log
 
 
@@ -120,20 +120,25 @@ cdef int connect(_Link link, str name) except -1:
     return 0
 
 
-cdef int guard_log(_Link link) except -1:
+cdef int guard_log(_Link link, bint writes) except -1:
     """Lock the log if the file has one. Another connection can switch to a log at any time."""
     cdef str path = link.pool.path
     if link.has_log or link.guard is None or not link.guard.lock_log():
         return 0
-    if link.is_read_only and is_log_missing(path):
-        link.skips_log = True
+    is_stale = link.pool.is_local and link.guard.has_removed_index()
+    if link.is_read_only:
+        link.skips_log = is_log_missing(path)
+    else:
+        link.skips_log = is_stale and not writes and not exists(path + "-wal")
+    if link.skips_log:
         quoted = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")
         connect(link, f"file:{quoted}?mode=ro&immutable=1")
     elif link.pool.is_local:
         try:
             link.cursor.execute("PRAGMA schema_version").fetchall()  # a read opens the index
         finally:
-            link.guard.check_index()
+            if is_stale:  # unless that index belongs to another copy of the library
+                link.guard.check_index()
         link.guard.lock_index()
     link.has_log = True
     return 0
@@ -222,8 +227,8 @@ cdef class Pool:
         if not is_unsafe:
             run_step(close_idle, self, None, None)
 
-    cdef _Link take(self):
-        cdef _Link link = self.find_idle()
+    cdef _Link take(self, bint writes):
+        cdef _Link link = self.find_idle(writes)
         cdef bint is_new = link is None
         if is_new:
             link = _Link()
@@ -238,7 +243,7 @@ cdef class Pool:
                 link.is_read_only = not (is_writable(self.path) and is_writable(folder))
                 if self.is_local or link.is_read_only:
                     link.guard = join_guard(self.path)
-            guard_log(link)
+            guard_log(link, writes)
             if is_new and not link.skips_log:
                 for statement in self.setup:
                     link.cursor.execute(statement).fetchall()
@@ -248,9 +253,11 @@ cdef class Pool:
             raise
         return link
 
-    cdef _Link find_idle(self):
+    cdef _Link find_idle(self, bint writes):
         cdef _Link link
         for link in idle[::-1]:
+            if writes and link.skips_log and not link.is_read_only:
+                continue  # a new link reports the cause
             if link.pool is self and claim_idle(link):
                 return link
         return None
@@ -300,7 +307,7 @@ cdef class Pool:
 
 
 cdef object query(object pool, object statement, object values):
-    cdef _Link link = (<Pool>pool).take()
+    cdef _Link link = (<Pool>pool).take(False)
     rows = None
     try:
         rows = link.cursor.execute(statement, values).fetchall()
@@ -311,7 +318,7 @@ cdef object query(object pool, object statement, object values):
 
 
 cdef object change(object pool, object statement, object values):
-    cdef _Link link = (<Pool>pool).take()
+    cdef _Link link = (<Pool>pool).take(True)
     count = None
     try:
         count = link.cursor.execute(statement, values).rowcount
@@ -322,7 +329,7 @@ cdef object change(object pool, object statement, object values):
 
 cdef object change_many(object pool, object statement, object rows):
     cdef Spool spool = (<Scan>rows).spool if type(rows) is Scan else <Spool?>rows
-    cdef _Link link = (<Pool>pool).take()
+    cdef _Link link = (<Pool>pool).take(True)
     try:
         link.cursor.execute("BEGIN EXCLUSIVE")  # in any journal mode, no later statement must wait
         if rows is spool:
@@ -462,7 +469,7 @@ cdef class Scan:
 
 cdef object start_scan(object subject, object statement, object _second):
     cdef Scan scan = <Scan>subject
-    cdef _Link link = scan.pool.take()
+    cdef _Link link = scan.pool.take(False)
     try:
         link.cursor.execute(statement)
     except BaseException:

@@ -24,6 +24,11 @@ cdef extern from "<unistd.h>" nogil:
     enum: PATH_MAX
     Py_ssize_t readlinkat(int folder, const char *name, char *target, size_t size)
 
+cdef extern from "<sys/socket.h>" nogil:
+    enum: SOL_SOCKET, SO_TYPE
+    ctypedef unsigned int socklen_t
+    int getsockopt(int descriptor, int level, int name, void *value, socklen_t *size)
+
 cdef enum:  # from SQLite's file format
     READ_VERSION_BYTE = 19
     VERSION_WITH_LOG = 2
@@ -67,10 +72,13 @@ cdef class _Guard:
                 await_read_lock(self.index, INDEX_LOCK_BYTE)
         return 0
 
-    cdef int check_index(self) except -1:
-        """Raise if SQLite still uses an index that was removed before the guard locked the log."""
+    cdef bint has_removed_index(self) except -1:
+        """Return whether SQLite uses an index that was removed before the guard locked the log."""
         others = self.list_others()
-        if "-shm (deleted)" in others and "-shm" not in others and " (deleted)" not in others:
+        return "-shm (deleted)" in others and "-shm" not in others and " (deleted)" not in others
+
+    cdef int check_index(self) except -1:
+        if self.has_removed_index():
             raise ForkedError(
                 f"cannot use {self.path}: this process has another connection to it, probably "
                 "inherited through a fork, whose write-ahead log has been removed. Nothing was "
@@ -101,6 +109,8 @@ cdef class _Guard:
             return found
         try:
             while (entry := readdir(folder)) != NULL:
+                if is_socket(atoi(entry.d_name)):  # a server has thousands, and links are slow
+                    continue
                 length = readlinkat(dirfd(folder), entry.d_name, target, PATH_MAX)
                 if length >= start and not memcmp(target, <char *>prefix, start):
                     if atoi(entry.d_name) not in own:
@@ -108,6 +118,12 @@ cdef class _Guard:
         finally:
             closedir(folder)
         return found
+
+
+cdef bint is_socket(int descriptor) noexcept:
+    cdef int kind
+    cdef socklen_t size = sizeof(kind)
+    return getsockopt(descriptor, SOL_SOCKET, SO_TYPE, &kind, &size) == 0
 
 
 cdef _Guard join_guard(str path):

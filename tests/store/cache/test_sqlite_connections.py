@@ -98,6 +98,19 @@ def test_child_refuses_a_log_that_was_removed_before_its_first_call(tmp_path):
         assert dict(store) == {"parent": 1}
 
 
+def test_children_read_after_the_parent_has_closed_the_inherited_connection(tmp_path):
+    (store := SQLite(path := str(tmp_path / "db"))).update(a=1, b=2)
+    own = connect(path)
+    with serve() as first, serve() as second:
+        own.close()
+        for call in first, second:
+            assert call(f"(store := SQLite({path!r}))['a'], dict(store)") == (1, {"a": 1, "b": 2})
+        assert isinstance(first("store.update(a=3)"), dsm.ForkedError)
+        store["a"] = 4
+        assert isinstance(second("store['a']"), dsm.ForkedError)
+    assert dict(store) == {"a": 4, "b": 2}
+
+
 def test_write_behind_an_unfinished_query_names_the_remedy(tmp_path):
     store = SQLite(create(tmp_path / "db", "delete"), timeout=0)
     store["key"] = 1
