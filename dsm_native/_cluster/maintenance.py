@@ -123,7 +123,7 @@ class Maintenance(Data, Nodes):
 
         Any attached process may take a checkpoint, one at a time. Writers of objects do not wait.
         Writers of arrays, counters and queues pause while their data is copied. A failed checkpoint
-        leaves earlier ones intact. The call first waits up to 13 seconds for the users of
+        leaves earlier ones intact. The call waits up to 16 seconds for the users of
         write-back caches to flush them.
 
         Args:

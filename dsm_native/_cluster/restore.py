@@ -27,6 +27,7 @@ from dsm_native._native.regions.reader import LEVELS
 from dsm_native._native.replication.anti_entropy import DEFAULT_INTERVAL_US, set_interval
 from dsm_native._native.replication.groups import GROUP_SIZE_MAX, open_group, remake_copies
 from dsm_native._native.replication.replica_reader import ReplicaReader
+from dsm_native._store.cache.contents import ENTRIES
 from dsm_native._store.cache.restoring import allow_eviction, resume_caches
 from dsm_native._store.checkpoints.chain import each_opened, numbers_of, opened
 from dsm_native._store.checkpoints.directory import path_of
@@ -49,6 +50,7 @@ from dsm_native._store.checkpoints.frames import (
     ValueParts,
     begin_of,
 )
+from dsm_native._store.checkpoints.later_saves import name_receipt
 from dsm_native._store.checkpoints.live_objects import LiveObjects
 from dsm_native._store.checkpoints.losses import read_losses
 from dsm_native._store.checkpoints.pending import find_pending, identify_base
@@ -78,6 +80,14 @@ def _corrupt_frame_error(reader: FrameReader, frame: Frame, cause: CorruptError)
 def _may_read_ahead(reader: FrameReader, size: int) -> bool:
     """Ctrl-C cannot interrupt a thread that waits for a pipe."""
     return size >= READ_AHEAD_BYTES_MIN and reader.is_file and os.path.isfile(reader.name)
+
+
+def _is_flushed(reader: FrameReader, entry: Any) -> bool:
+    """Return whether a region is a cache that was flushed for the checkpoint, or after it."""
+    if "backed" not in entry:
+        return False
+    receipt = name_receipt(str(reader.name), reader.file, entry["name"].removeprefix(ENTRIES))
+    return bool(entry.get("flushed")) or os.path.exists(receipt)
 
 
 class Loader:
@@ -241,7 +251,7 @@ class Loader:
             if index != number:
                 raise reader.damaged(f"two regions are named {name!r}")
             # The backing store of a flushed cache may have newer values than the checkpoint.
-            self._replica_counts.append(SKIPPED if entry.get("flushed") else replicas)
+            self._replica_counts.append(SKIPPED if _is_flushed(reader, entry) else replicas)
             if "shift" in entry:
                 shift = reader.field(entry, "shift", float) + self._shift
                 backed = reader.field(entry, "backed", bool)

@@ -16,7 +16,7 @@ import weakref
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.threads import start_in_new_context
+from dsm_native._base.threads import green, start_in_new_context
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.weak_set import WeakSet
@@ -55,6 +55,7 @@ class Maintenance:
         self._next_audit = time.monotonic() + _AUDIT_S
         self._caches: weakref.WeakValueDictionary[int, CacheState] = weakref.WeakValueDictionary()
         self._saver: threading.Thread | None = None
+        self._wakeup = threading.Event()  # ends the saver's pause
         self._stopped = False
         self._publishing = threading.Lock()
         _all.add(self)
@@ -91,7 +92,7 @@ class Maintenance:
     def reset_in_child(self) -> None:
         """Forget the parent's threads and calls."""
         self.guard, self._saver = threading.RLock(), None
-        self._publishing = threading.Lock()
+        self._publishing, self._wakeup = threading.Lock(), threading.Event()
         self.abandoned.clear()
         for cache in self._served():
             cache._idle = True
@@ -125,6 +126,14 @@ class Maintenance:
                 self._next_audit = now + _AUDIT_S
                 audit(caches[-1], _AUDIT_SLACK)
 
+    def wake_saver(self) -> None:
+        """Have the saver check for work at once, if this process uses the cache."""
+        # Under gevent, the saver is a greenlet, and the caller may be in another thread.
+        if not green() and self.needed() and not all(cache._idle for cache in self._served()):
+            self._wakeup.set()
+            with contextlib.suppress(RuntimeError):  # no thread can start, as at the exit
+                self._start_saver()
+
     def _start_saver(self) -> None:
         if not (self._saver and self._saver.is_alive()):
             self._saver = threading.Thread(target=self._save, name="dsm-cache-saver", daemon=True)
@@ -141,7 +150,9 @@ class Maintenance:
                     caches[-1]._save_due()
                     busy_at = time.monotonic()
             del caches
-            time.sleep(min(max(self._pause, time.monotonic() - busy_at, 0.001), self.idle_pause()))
+            pause = min(max(self._pause, time.monotonic() - busy_at, 0.001), self.idle_pause())
+            self._wakeup.wait(pause)
+            self._wakeup.clear()
 
     def idle_pause(self) -> float:
         """Return the seconds between two rounds of work."""

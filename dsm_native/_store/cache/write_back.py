@@ -41,7 +41,7 @@ from dsm_native._store.cache.waiting import run_locked
 from dsm_native._store.checkpoints import schedule
 from dsm_native._store.checkpoints import write_back as checkpoints
 from dsm_native._store.regions.hidden import cached_region
-from dsm_native._store.regions.region import Key, Value
+from dsm_native._store.regions.region import Key, Region, Value
 from dsm_native._store.sync.locks import Lock
 from dsm_native.exceptions import (
     DSMError,
@@ -81,6 +81,14 @@ class _Unsaved:
     error: Exception | None = None
 
 
+def _is_own_region(handle: Handle, store: object) -> bool:
+    """Return whether the cluster's checkpoints hold a backing store."""
+    if isinstance(store, Cache) or not isinstance(store, Region):
+        return False
+    other = getattr(store, "_handle", None)
+    return isinstance(other, Handle) and other.name == handle.name
+
+
 class WriteBackCache(Cache[Key, Value]):
     """A `Cache` that was opened with `write="back"`."""
 
@@ -97,7 +105,8 @@ class WriteBackCache(Cache[Key, Value]):
         super().__init__(handle, name, settings, storage)
         self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
         _caches[id(self)] = self
-        checkpoints.declare_store(handle, name, bool(storage._private))
+        is_exempt = bool(storage._private) or _is_own_region(handle, settings.store)
+        checkpoints.declare_store(handle, name, is_exempt)
         if storage._private:  # that store ends with this process, so no other could save to it
             return
         header.mark_held(handle.descriptor)
@@ -113,6 +122,7 @@ class WriteBackCache(Cache[Key, Value]):
     def _start(self) -> None:
         self._storage.prepare()
         super()._start()
+        checkpoints.WAKERS.set(self._handle, self._maintenance.wake_saver, self.name)
         if self._protect_writes and os.getpid() != self._opener_pid:
             self._protect_writes()
 
@@ -178,11 +188,14 @@ class WriteBackCache(Cache[Key, Value]):
 
         serve_request(self._handle, self.name, self._flush_in_background)
         if checkpoints.is_requested(self._handle, self.name) or (
-            self._is_exposed() and not has_refusals(self)  # a complete flush ends that state
+            self._awaits_flush() and not has_refusals(self)
         ):
             self._flush_in_background(FLUSH_S)
         elif self._dirty_tickets(self._settings.flush_delay, 1):
+            refusals = len(self._failures)
             self._run_saving(0, save)
+            if len(self._failures) < refusals and self._awaits_flush():  # an outage has ended
+                self._flush_in_background(FLUSH_S)
 
     def _save_expired(self, key: Any) -> None:
         def save() -> None:
@@ -224,8 +237,11 @@ class WriteBackCache(Cache[Key, Value]):
         return {key: entry for key in self._keys_of(tickets) if (entry := self._entry(key)).dirty}
 
     def _is_exposed(self) -> bool:
-        handle = self._handle
-        return checkpoints.is_exposed(handle, self.name) and schedule.has_schedule(handle)
+        return checkpoints.is_exposed(self._handle, self.name)
+
+    def _awaits_flush(self) -> bool:
+        """Return whether a checkpoint holds unsaved values, which a complete flush supersedes."""
+        return self._is_exposed() or bool(checkpoints.read_receipts(self._handle, self.name)[0])
 
     def _checkpoint_if_exposed(self) -> None:
         """Replace a checkpoint that has older unsaved values than the caller has read."""
@@ -237,7 +253,10 @@ class WriteBackCache(Cache[Key, Value]):
     def _save_all(self, end: float) -> _Unsaved:
         """Save all dirty entries with the saving lock held. This answers a checkpoint's request."""
         token = checkpoints.start_flush(self._handle, self.name)
+        receipts = checkpoints.read_receipts(self._handle, self.name)
         unsaved = self._save(self._dirty_tickets(), end)
+        if not unsaved.count:
+            checkpoints.issue_receipts(self._handle, self.name, *receipts)
         checkpoints.finish_flush(self._handle, self.name, token, not unsaved.count)
         return unsaved
 

@@ -35,7 +35,12 @@ from dsm_native._store.checkpoints.everything import COUNTS, ImageSaver, Summary
 from dsm_native._store.checkpoints.frames import BEGIN, END, GENS, REGIONS, FrameWriter
 from dsm_native._store.checkpoints.losses import describe_losses, find_losses
 from dsm_native._store.checkpoints.sizing import review_need
-from dsm_native._store.checkpoints.write_back import list_flushed, request_flushes
+from dsm_native._store.checkpoints.write_back import (
+    list_flushed,
+    order_receipts,
+    request_flushes,
+    save_skipped,
+)
 from dsm_native._store.regions.consensus_transaction import DECISIONS, held
 from dsm_native._store.sync.channel_numbers import describe_log
 from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
@@ -230,10 +235,12 @@ def write_checkpoint(
     history: History,
     is_final: bool = False,
     extents: Extents | None = None,
+    path: str = "",
 ) -> tuple[int, int, CheckpointReport]:
     """Write the frames of one file. The caller starts and ends the snapshot.
 
-    With `extents`, the file can also be the base of another process's small delta.
+    With `extents`, the file can also be the base of another process's small delta. `path` is the
+    absolute path of a file in a checkpoint directory.
 
     Returns:
         The file's identity, the offset of its state frames, and the report without `seconds`.
@@ -249,6 +256,8 @@ def write_checkpoint(
         base = before.summary if before else {}
         image = ImageSaver(handle, cut, base, history, extents, is_final)
         arrays.open(cut, writer, partial(set_point, handle, cut, before))
+        if path:
+            order_receipts(handle, flushed, path, writer.file)
         table = region_table(handle, flushed)
         for start in range(0, len(table), REGIONS_PER_FRAME):
             writer.add_text(REGIONS, table[start : start + REGIONS_PER_FRAME])
@@ -267,6 +276,8 @@ def write_checkpoint(
             **describe_losses(lost, find_losses(handle)),
         }
         end |= image.write_summary(writer, _select_settings(header["nodes"], table))
+        if not is_final:  # an exit cannot wait, and the savers may have ended
+            save_skipped(handle, flushed)
         writer.add_text(END, end)
         writer.finish()
         report = CheckpointReport(

@@ -3,6 +3,7 @@
     00000007.full     a full checkpoint
     00000008.delta    the changes since the previous checkpoint
     00000008.json     the manifest: the files of checkpoint 8, oldest first, with their sizes
+    *.saved           the receipts of write-back caches (later_saves.py)
     lock              locked with flock by the one process that writes to the directory
 
 A checkpoint is written under a new name and synced. Renaming its manifest commits it. The files of
@@ -58,6 +59,7 @@ from dsm_native._store.checkpoints.frames import (
     begin_of,
     check_format,
 )
+from dsm_native._store.checkpoints.later_saves import RECEIPT
 from dsm_native._store.checkpoints.latest import Latest, is_schedule_directory, write_latest
 from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
@@ -435,7 +437,8 @@ def sweep(path: str, spared: Collection[str] = ()) -> None:
         return
     # Remove manifests first, so that none refers to a missing file.
     for name in sorted(os.listdir(path), key=lambda name: (not MANIFEST.fullmatch(name), name)):
-        if CHECKPOINT_FILE.fullmatch(name) and name not in retained:
+        subject = receipt[1] if (receipt := RECEIPT.fullmatch(name)) else name
+        if CHECKPOINT_FILE.fullmatch(subject) and subject not in retained:
             with contextlib.suppress(OSError):  # the checkpoint is committed, so ignore failures
                 os.unlink(os.path.join(path, name))
 
@@ -506,18 +509,19 @@ def write_generation(
         history, own = History(handle.stripes), set()
     number = 1 + max([number for number, _ in manifests(path)], default=0)
     name = f"{number:08d}.{'delta' if before else 'full'}"
-    file = CheckpointFile(os.path.join(path, name), user)
+    file = CheckpointFile(target := os.path.join(path, name), user)
     try:
         with _opening_extents(path, files, handle.stripes) as extents:
             written, state_offset, report = write_checkpoint(
-                handle, cut, file.write, before, number, True, history, is_final, extents
-            )
+                handle, cut, file.write, before, number, True, history, is_final, extents,
+                os.path.abspath(target),
+            )  # fmt: skip
         cut.end()  # release the snapshot before the slow sync
         file.sync()
         check()
     except BaseException:  # remove the partial file, which may have filled the disk
         with contextlib.suppress(OSError):
-            os.unlink(os.path.join(path, name))
+            os.unlink(target)
         raise
     finally:
         file.close()

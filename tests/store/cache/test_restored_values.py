@@ -89,13 +89,15 @@ def test_checkpoint_saves_first_and_restores_no_concurrent_write(service, tmp_pa
     save_periodically(service)
     cache["ada"] = 100
     del cache["eve"]
-    database.after_save = lambda: cache.update(bob=2)
+    later = iter([{"bob": 2}, {"ada": 200}])
+    database.after_save = lambda: cache.update(next(later))
     if kind == "periodic":
         save_periodically(service)
         source = crash(service, tmp_path)
     else:
         service.checkpoint(source := tmp_path / "base" if kind == "directory" else io.BytesIO())
-    assert (database.rows, cache._dirty_count()) == ({"ada": 100, "bob": 1}, 1)
+    # A write between the flush and the snapshot point is saved too. A later one is not.
+    assert (database.rows, cache._dirty_count()) == ({"ada": 100, "bob": 2}, 1)
 
     database.after_save = lambda: None
     cache.update(ada=250, eve=3)
@@ -122,6 +124,47 @@ def test_crash_at_any_time_after_an_outage_retains_the_newest(service, tmp_path,
     assert len(crashes) == 2
     for source, rows, amount in crashes:
         assert recover(source, rows) == {"ada": amount, "bob": 1}
+
+
+@pytest.mark.parametrize("how", ["flush", "background"])
+def test_backup_of_an_outage_restores_its_values_until_they_are_saved(tmp_path, how):
+    with dsm.Cluster(1, stripes=2) as cluster:
+        database, delay = Database(), 600 if how == "flush" else 0.01
+        cache = cluster.cache("balances", store=database, write="back", flush_delay=delay)
+        refuse(cache, database, ada=100, bob=1)
+        cluster.checkpoint(backup := tmp_path / "backup")
+        assert recover(backup, {}) == {"ada": 100, "bob": 1}
+        cache.update(ada=250, bob=2)
+        database.is_down = False
+        if how == "flush":
+            cache.flush()
+        eventually(lambda: list(backup.glob("*.saved")), "the backup has a receipt")
+        assert recover(backup, database.rows) == {"ada": 250, "bob": 2}
+
+        for _ in range(2):
+            cluster.checkpoint(backup, full=True)
+        assert not list(backup.glob("*.saved"))
+
+
+def test_restart_after_failed_checkpoints_retains_the_newest(service, tmp_path, monkeypatch):
+    def fail(*_arguments, **_options):
+        raise OSError("the disk is full")
+
+    cache = open_cache(service, database := Database())
+    refuse(cache, database, ada=100)
+    save_periodically(service)
+    with monkeypatch.context() as patch:
+        patch.setattr(schedule, "save_if_scheduled", fail)
+        database.is_down, cache["ada"] = False, 250
+        cache.flush()
+        assert recover(crash(service, tmp_path), database.rows) == {"ada": 250}
+
+
+def test_checkpoint_wakes_the_saver_of_its_own_process(service, tmp_path, monkeypatch):
+    monkeypatch.setattr(write_back, "PAUSE_S", 100)
+    open_cache(service, database := Database())["ada"] = 1
+    service.checkpoint(tmp_path / "backup")
+    assert database.rows == {"ada": 1}
 
 
 def test_saves_take_no_checkpoints_once_the_outage_is_over(service):
@@ -180,8 +223,9 @@ def test_hanging_store_delays_a_checkpoint_only_briefly(service, tmp_path, monke
 
 
 def test_cache_on_a_region_of_the_same_cluster_loses_nothing(service, tmp_path):
-    open_cache(service, service.region("rows"))["ada"] = 1
+    open_cache(service, rows := service.region("rows"))["ada"] = 1
     save_periodically(service)
+    assert not rows  # the checkpoint holds both as of one instant, so it needs no flush
     with dsm.restore(crash(service, tmp_path)) as cluster:
         assert open_cache(cluster, cluster.region("rows"))["ada"] == 1
 
