@@ -19,7 +19,6 @@ from dsm_native._native.caches.cache import Omitted
 Call = tuple[tuple[Any, ...], dict[str, Any]]
 
 _SCALARS = frozenset({str, int, bytes, float, bool, type(None), Omitted, FunctionType, type})
-_UNIQUE = {("datetime", "date"), ("uuid", "UUID")}  # equal values of these have one pickle
 _SPELLINGS_MAX = 1024
 _DEPTH_MAX = 8
 
@@ -35,7 +34,10 @@ def are_simple(values: Iterable[Any], depth: int = _DEPTH_MAX) -> bool:
         elif issubclass(kind, enum.Enum):
             if kind.__eq__ is not object.__eq__:
                 return False
-        elif (kind.__module__, kind.__name__) not in _UNIQUE:
+        elif (name := (kind.__module__, kind.__name__)) == ("uuid", "UUID"):
+            if value.is_safe.value is not None:  # which is in its pickle, but is not compared
+                return False
+        elif name != ("datetime", "date"):
             return False
     return True
 

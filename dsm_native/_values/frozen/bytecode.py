@@ -6,7 +6,7 @@ Opening a frozen file imports this module, so it does without `dis`. Any thread 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from opcode import hasconst, opname
 from sys import version_info
 from types import CodeType
@@ -100,6 +100,15 @@ def scan_names(code: CodeType) -> Iterator[str]:
     for nested in code.co_consts:
         if type(nested) is CodeType:
             yield from scan_names(nested)
+
+
+def scan_strings(constants: Iterable[Any]) -> Iterator[str]:
+    """Yield the strings among the constants of a code object, including the nested ones."""
+    for it in constants:
+        if type(it) is str:
+            yield it
+        elif type(it) in (CodeType, tuple, frozenset):
+            yield from scan_strings(it.co_consts if type(it) is CodeType else it)
 
 
 def summarize(code: CodeType) -> Summary:

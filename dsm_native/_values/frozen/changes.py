@@ -24,6 +24,32 @@ Target = tuple[Any, Any]  # an object, and its key or attribute
 _IMPLICIT = "call", "contains", "enter", "exit", "get", "getattr", "getitem", "iter", "missing"
 
 
+def list_running(
+    links: dict[Any, set[Any]],
+    functions: list[FunctionType],
+    implicit: list[str],
+    ambiguous: Iterable[str] = (),
+) -> set[Any]:
+    """Return the nodes that the roots lead to.
+
+    Args:
+        links: The nodes that each node leads to. None stands for the roots, an identity for a
+            definition, a name for the members of classes, and a tuple for a variable.
+        functions: All functions that the walk has reached.
+        implicit: The methods that run without being named.
+        ambiguous: The attributes of unknown objects that do not lead to the members of classes.
+    """
+    codes, nodes = {id(it): it.__code__ for it in functions}, list[Any]([None, *implicit])
+    running = {*nodes}
+    for node in nodes:  # which grows meanwhile
+        following = {*links.get(node, ())}
+        if (code := codes.get(node)) is not None:
+            following |= scan_accesses(code).mentions.difference(ambiguous)
+        nodes += following - running
+        running |= following
+    return running
+
+
 class Changes:
     """The changes that the walks of one fingerprint have found.
 
@@ -46,25 +72,12 @@ class Changes:
         return keys is None or key in keys
 
     def settle(self, links: dict[Any, set[Any]], functions: list[FunctionType]) -> list[int]:
-        """Apply the changes of the running functions, and return the newly changed identities.
-
-        Args:
-            links: The nodes that each node leads to. None stands for the roots, an identity for a
-                definition, and a name for the members of classes.
-            functions: All functions that the walk has reached.
-        """
+        """Apply the changes of the running functions, and return the newly changed identities."""
         pending, self._pending = [it for it in self._pending if not self.has(*it[2])], []
         if not pending:
             return []
         codes = {id(it): it.__code__ for it in functions}
-        nodes: list[Any] = [None, *(f"__{name}__" for name in _IMPLICIT)]
-        running = {*nodes}
-        for node in nodes:  # which grows meanwhile
-            following = {*links.get(node, ())}
-            if (code := codes.get(node)) is not None:
-                following |= scan_accesses(code).mentions - MUTATORS
-            nodes += following - running
-            running |= following
+        running = list_running(links, functions, [f"__{it}__" for it in _IMPLICIT], MUTATORS)
         count, changers = len(self._retained), {it[:2] for it in pending}
 
         @functools.cache

@@ -175,9 +175,18 @@ def _read_sparse(_: Reader, matrix: Any) -> Any:
     return [getattr(matrix, name, None) for name in names]
 
 
+def _read_xarray_variable(_: Reader, variable: Any) -> Any:
+    """The public `data` would load a variable that is still in its file."""
+    is_index = type(variable).__name__ == "IndexVariable"
+    return variable.dims, variable.attrs, variable.to_index() if is_index else variable._data
+
+
 _READERS: dict[tuple[str, str], Callable[[Reader, Any], Any]] = {
     ("array", "array"): Reader._read_buffer,
     ("builtins", "bytearray"): Reader._read_buffer,
+    ("builtins", "dict_items"): lambda _, it: [*it],
+    ("builtins", "dict_keys"): lambda _, it: [*it],
+    ("builtins", "dict_values"): lambda _, it: [*it],
     ("builtins", "memoryview"): Reader._read_buffer,
     ("collections", "deque"): lambda _, it: [*sys.modules["collections"].deque.__iter__(it)],
     ("configparser", "RawConfigParser"): _read_sections,
@@ -186,7 +195,9 @@ _READERS: dict[tuple[str, str], Callable[[Reader, Any], Any]] = {
     ("mmap", "mmap"): Reader._read_buffer,
     ("numpy", "ndarray"): Reader._read_array,
     ("omegaconf", "Container"): lambda _, it: sys.modules["omegaconf"].OmegaConf.to_container(it),
+    ("pandas", "CategoricalDtype"): lambda _, it: (it.categories, it.ordered),
     ("pandas", "DataFrame"): Reader._read_frame,
+    ("pandas", "ExtensionArray"): lambda _, it: sys.modules["pandas"].Series(it, copy=False),
     ("pandas", "Index"): Reader._read_pandas_column,
     ("pandas", "Series"): Reader._read_series,
     ("polars", "DataFrame"): lambda _, it: it.get_columns(),
@@ -201,4 +212,7 @@ _READERS: dict[tuple[str, str], Callable[[Reader, Any], Any]] = {
     ("scipy", "sparray"): _read_sparse,
     ("scipy", "spmatrix"): _read_sparse,
     ("torch", "Tensor"): Reader._read_tensor,
+    ("xarray", "DataArray"): lambda _, it: (it.name, it.variable, {**it.coords.variables}),
+    ("xarray", "Dataset"): lambda _, it: ({**it.variables}, sorted(map(str, it.coords)), it.attrs),
+    ("xarray", "Variable"): _read_xarray_variable,
 }

@@ -24,6 +24,7 @@ from dsm_native._values.frozen.program import (
     MUTATORS,
     Program,
     find_in_class,
+    is_current_app,
     is_indivisible,
     read_attributes,
 )
@@ -159,6 +160,7 @@ class Paths:
                     break
                 if step is not None and (part := self.read_step(value, step)) is not STOP:
                     if path in parts.classes and self._is_in_class(value, step, part):
+                        parts.links.append(step)
                         break
                     self.passed.add(id(value))
                     value, path = part, (*path, step[:1] if type(step) is tuple else step)
@@ -208,6 +210,8 @@ class Paths:
             if rest and type(step) is str and self._program.is_own_class(value):
                 yield from self._find_targets(find_in_class(value, step), rest, is_write)
             return
+        if kind is FunctionType and rest and type(step) is str:
+            yield from self._find_targets(vars(value).get(step), rest, is_write)
         if is_indivisible(value):
             return
         layout, is_dict = self.get_layout(value), issubclass(kind, dict)
@@ -240,6 +244,8 @@ class Paths:
         # A method may replace the data of its class with a copy for the instance.
         hidden = {it for _, _, writes in changers for it in writes if is_class and len(it) == 1}
         for method, *paths in changers:
+            if not is_class and method.__name__ in ("__init__", "__post_init__"):  # it has run
+                continue
             if hidden:
                 paths = [{it for it in some if it[:1] not in hidden} for some in paths]
             self.note_changes(method, value, *paths)
@@ -298,12 +304,12 @@ def _read_item(value: Any, step: Path) -> Any:
 
 
 def read_setting(value: Any, name: str) -> Any:
-    """Return an attribute that runs code, or ABSENT. That code may call a memoized function."""
+    """Return a setting whose read runs code, or ABSENT. That code may call a memoized function."""
     if (key := (get_ident(), id(value), name)) in _reading:
         return ABSENT
     _reading.add(key)
     try:
-        return getattr(value, name)
+        return value.config[name] if is_current_app(value) else getattr(value, name)
     except Exception:  # the program may never read it
         return ABSENT
     finally:

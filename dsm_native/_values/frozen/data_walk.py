@@ -22,7 +22,7 @@ from dsm_native._values.frozen.accesses import (
     Path,
     scan_accesses,
 )
-from dsm_native._values.frozen.bytecode import Chain, hash_text, scan_names
+from dsm_native._values.frozen.bytecode import Chain, hash_text, scan_names, scan_strings
 from dsm_native._values.frozen.data_paths import Parts, Paths, format_steps, read_setting
 from dsm_native._values.frozen.plain_data import LIVE, Layout, is_cached_property
 from dsm_native._values.frozen.program import (
@@ -225,7 +225,7 @@ class DataWalk:
         if not self._settings:
             return
         codes = *(it.__code__ for it in code.functions), *code.late_codes
-        names = {name for it in codes for name in scan_names(it)}
+        names = {name for it in codes for name in scan_names(it)} | {*scan_strings(codes)}
         for settings in self._settings.copy():
             for name in sorted(filter(str.isupper, names)):
                 if (key := (id(settings), name)) not in self._setting_names:

@@ -2,7 +2,8 @@
 
 A fingerprint covers some functions, and all that they reach of the program by name. A library's
 definitions count by their names. A variable that the reached code assigns does not count, since
-each call would change it. This module describes code and constants, and has two other rules:
+each call would change it. The exception is a *setting*, which running code reads and only other
+methods assign (changes.py). This module describes code and constants, and has two other rules:
 
 - Plain data counts by value, and an instance by its class and attributes (data_walk.py).
 - A class that a library builds counts by the source of its module (built_classes.py).
@@ -32,7 +33,13 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.installed import is_installed
 from dsm_native._native.frozen.frozen import hash_bytes
-from dsm_native._values.frozen.bytecode import Chain, describe_literal, hash_text, summarize
+from dsm_native._values.frozen.bytecode import (
+    Chain,
+    describe_literal,
+    hash_text,
+    scan_names,
+    summarize,
+)
 from dsm_native._values.frozen.program import (
     ABSENT,
     FIELD_SETTINGS,
@@ -77,6 +84,7 @@ _FIELD_TABLES = "_fields", "_field_defaults", "__struct_defaults__", "_member_ma
 _ITEMS_MAX, _DEPTH_MAX = 1000, 24  # of a constant or an argument that is described item by item
 
 Step = tuple[Any, str, Any]  # the owner of a variable, its name and its value
+_Key = tuple[int, str]  # the identity of a variable's owner, and its name
 
 
 class Fingerprint(Program):
@@ -103,7 +111,7 @@ class Fingerprint(Program):
         late_files: The files of the program's modules that the code imports as it runs.
         late_codes: Their code, and that of the functions that import them.
         source_files: The files whose source stands for code that may be older.
-        links: The nodes that each node has led to, as in `Changes.settle`.
+        links: The nodes that each node has led to, as in `list_running`.
         node: The one that is being described.
     """
 
@@ -119,15 +127,17 @@ class Fingerprint(Program):
         packages = map(find_package, roots) if package is None else [package]
         releases = {it: find_release(it) for it in packages if not is_installed(it, None)}
         super().__init__({package for package, version in releases.items() if version is None})
-        self._variables: set[tuple[int, str]] = set()  # by the identity of their namespace or cell
+        self._variables: set[_Key] = set()  # those that are left out
+        self._assigners: dict[_Key, set[int]] = {}  # the identities of the functions
+        self._settings: dict[_Key, bool] = {}  # False once an assigner is known to run
         self._outer: list[int] = []  # the identities of the containers that are being described
         self.data: DataWalk | None = None
         while True:
             self._numbers: dict[int, int] = {}
             self._definitions: list[Any] = []
-            self._read: set[tuple[int, str]] = set()
-            self._descriptions: dict[tuple[int, str], Any] = {}  # of the variables
-            self.is_extended = self.is_narrowed = False
+            self._read: set[_Key] = set()
+            self._descriptions: dict[_Key, Any] = {}  # of the variables
+            self.is_extended, self.is_narrowed = any(self._settings.values()), False
             self.bindings: dict[int, tuple[Any, dict[str, Any]]] = {}
             self.reads: list[Step] = []
             self.functions: list[FunctionType] = []
@@ -144,13 +154,30 @@ class Fingerprint(Program):
             self.labeled.append((self.label, parts.copy()))
             parts += self._describe_definitions()
             has_changes = self.data is not None and self.data.settle()
-            if self._variables.isdisjoint(self._read) and not has_changes:
+            is_settled = self._variables.isdisjoint(self._read) and not has_changes
+            if is_settled and not self._find_settings():
                 break
             if self.data is not None:
                 self.data.restart()
         if self.data is not None:
             self.data.finish()
         self.digest = hash_text(ascii((parts, [*filter(None, releases.values())])))
+
+    def _find_settings(self) -> bool:
+        """Count the variables that only a setter assigns. Return whether those have changed."""
+        if not (self.classes and self._assigners):  # only a method is reached without its name
+            return False
+        from dsm_native._values.frozen.changes import list_running
+
+        special = [it for it in self.links if type(it) is str and it[:2] == it[-2:] == "__"]
+        running, before = list_running(self.links, self.functions, special), self._variables
+        for key, assigners in self._assigners.items():
+            if not running.isdisjoint(assigners):
+                self._settings[key] = False
+            elif key in running:
+                self._settings.setdefault(key, True)
+        self._variables = {it for it in self._assigners if not self._settings.get(it)}
+        return self._variables != before
 
     def covers_only(self, function: Any) -> bool:
         """Return whether no definition or data of the program counts outside a function."""
@@ -200,8 +227,31 @@ class Fingerprint(Program):
         for definition in self._definitions:  # which grows meanwhile
             self.node = id(definition)
             yield self.attempt(self._describe_definition, definition)
-            if self.data is not None and definition is self._definitions[-1]:
-                yield from self.data.describe_settings()
+            if definition is self._definitions[-1]:
+                yield from self._describe_extras()
+
+    def _describe_extras(self) -> Iterator[Any]:
+        """Describe the attributes of functions, the subclasses and the settings that code names."""
+        names, self.node = {it for one in self.functions for it in scan_names(one.__code__)}, None
+        for function in self.functions:
+            for name in sorted(names.intersection(attributes := vars(function).copy())):
+                key = id(function), name
+                if name[:2] == "__" or key in self._variables or key in self._read:
+                    continue
+                self._read.add(key)
+                self.label = f"the attribute `{function.__qualname__}.{name}`"
+                label, value = self.label, self.attempt(self.describe_constant, attributes[name])
+                if value is not IGNORED:
+                    self.is_extended = True
+                    self.labeled.append((label, value))
+                    yield self.refer(function), name, value
+        for kind in self.classes if "__subclasses__" in names else ():
+            own: Iterable[type] = filter(self.is_own_class, type.__subclasses__(kind))
+            for subclass in sorted(own, key=lambda it: it.__qualname__):
+                self.is_extended = True
+                self.refer(subclass)
+        if self.data is not None:
+            yield from self.data.describe_settings()
 
     # ---- values ---------------------------------------------------------------------------------
 
@@ -342,9 +392,9 @@ class Fingerprint(Program):
 
     def _describe_name(self, owner: Any, name: str, value: Any) -> Any:
         """Describe a variable of a class, of a module's dict or of a cell in full."""
-        if (key := (id(owner), name)) in self._variables or name in _LOCATIONS:
+        self.link(key := (id(owner), name))
+        if key in self._variables or name in _LOCATIONS:
             return IGNORED
-        self.link(key)
         if key in self._descriptions:
             return self._descriptions[key]
         node, self.node, self.label = self.node, key, _label_variable(owner, name)
@@ -391,7 +441,7 @@ class Fingerprint(Program):
         owner, name, value = last
         prefix, rest = chain[: len(modules) + 1], chain[len(modules) + 1 :]
         if (key := (id(owner), name)) in self._variables or name in _LOCATIONS:
-            return IGNORED
+            return self._describe_name(*last)
         if issubclass(type(value), ModuleType):
             self._note_settings(read_attributes(value), rest)
         elif issubclass(type(value), type):
@@ -418,12 +468,17 @@ class Fingerprint(Program):
                 self._describe_object(value)
             names = read_attributes(value) if issubclass(type(value), ModuleType) else {}
 
-    def _note_assignment(self, start: Any, chain: Chain) -> None:
+    def _note_assignment(self, function: FunctionType, start: Any, chain: Chain) -> None:
         *modules, (owner, name, value) = self._follow(start, chain)
         if len(modules) + 1 == len(chain):
-            self._variables.add((id(owner), name))
+            self._note_assigner(function, (id(owner), name))
         elif len(modules) + 2 == len(chain):
-            self._variables.add((id(value), chain[-1]))
+            self._note_assigner(function, (id(value), chain[-1]))
+
+    def _note_assigner(self, function: FunctionType, key: _Key) -> None:
+        self._assigners.setdefault(key, set()).add(id(function))
+        if not self._settings.get(key):
+            self._variables.add(key)
 
     # ---- definitions ----------------------------------------------------------------------------
 
@@ -466,7 +521,7 @@ class Fingerprint(Program):
         self.functions.append(function)
         summary = summarize(function.__code__)
         for chain, is_free in summary.assigned:
-            self._note_assignment(_find_start(function, chain, is_free), chain)
+            self._note_assignment(function, _find_start(function, chain, is_free), chain)
         self.label = f"the function `{function.__qualname__}`"
         parts = [
             function.__name__,
@@ -515,8 +570,8 @@ class Fingerprint(Program):
         for name, value in sorted(names.items()):
             function = getattr(value, "__func__", None) if type(value) in _FIELDS else value
             if type(function) is FunctionType:
-                written = summarize(function.__code__).class_writes
-                self._variables.update((id(kind), it) for it in written)
+                for written in summarize(function.__code__).class_writes:
+                    self._note_assigner(function, (id(kind), written))
             if name[:1] == name[-1:] == "_" and not self._is_own_special(function):
                 continue
             if name in names.get("_member_map_", ()) or name == "_field_defaults":
@@ -590,6 +645,12 @@ class CodeFingerprint(Fingerprint):
 
     def _expect_memo(self) -> None:
         pass
+
+    def _find_settings(self) -> bool:
+        return False
+
+    def _describe_extras(self) -> Iterator[Any]:
+        return iter(())
 
     def _describe_object(self, value: Any) -> Any:
         kind, attributes = type(value), read_attributes(value).copy()

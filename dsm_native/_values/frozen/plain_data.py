@@ -25,19 +25,20 @@ LIVE: Any = object()
 CONTAINERS = dict, list, set, frozenset
 READABLE = {  # by package, the classes whose contents contents.py reads
     "array": ("array",),
-    "builtins": ("bytearray", "memoryview"),
+    "builtins": ("bytearray", "dict_items", "dict_keys", "dict_values", "memoryview"),
     "collections": ("deque",),
     "configparser": ("RawConfigParser", "SectionProxy"),
     "dsm_native": ("View",),
     "mmap": ("mmap",),
     "numpy": ("ndarray",),
     "omegaconf": ("Container",),
-    "pandas": ("DataFrame", "Index", "Series"),
+    "pandas": ("CategoricalDtype", "DataFrame", "ExtensionArray", "Index", "Series"),
     "polars": ("DataFrame", "Series"),
     "pyarrow": ("Array", "ChunkedArray", "RecordBatch", "Table"),
     "pydantic": ("FieldInfo",),
     "scipy": ("sparray", "spmatrix"),
     "torch": ("Tensor",),
+    "xarray": ("DataArray", "Dataset", "Variable"),
 }
 _LIVE_PACKAGES = {"asyncio", "concurrent", "dsm_native", "logging", "multiprocessing", "queue"}
 _LIVE_PACKAGES |= {"thread", "threading"}
@@ -48,6 +49,9 @@ _RECORDS = {  # the classes of libraries whose attributes all count
     ("collections", "ChainMap"),
     ("collections", "UserDict"),
     ("collections", "UserList"),
+    ("dateutil", "relativedelta"),
+    ("dateutil", "weekday"),
+    ("numpy", "poly1d"),
     ("optparse", "Values"),
     ("pydantic", "BaseModel"),
     ("sklearn", "BaseEstimator"),

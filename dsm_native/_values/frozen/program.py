@@ -98,9 +98,15 @@ def is_indivisible(value: Any) -> bool:
     return issubclass(kind, _INDIVISIBLE) or value is ABSENT or bool(find_value_package(kind))
 
 
+def is_current_app(value: Any) -> bool:
+    """Return whether an object is Flask's proxy for the application."""
+    return value is read_attributes(sys.modules.get("flask")).get("current_app", object())
+
+
 def is_lazy_settings(value: Any) -> bool:
-    """Return whether an object is the `settings` of Django or Dynaconf."""
-    return any(it.__name__ == "LazySettings" for it in type(value).__mro__)
+    """Return whether an object leads to the settings of Django, Dynaconf or Flask."""
+    names = {it.__name__ for it in type(value).__mro__}
+    return "LazySettings" in names or ("LocalProxy" in names and is_current_app(value))
 
 
 def is_type_expression(value: Any) -> bool:

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+import uuid
 from contextlib import ExitStack
 from decimal import Decimal
 from fractions import Fraction
@@ -290,6 +291,7 @@ class Cart:
         [{"a": 1, "b": 2}, {"b": 2, "a": 1}],
         [Cart(), Cart("customer")],
         [(1,) * 9, (1.0,) * 9],
+        [uuid.UUID(int=1), uuid.UUID(int=1, is_safe=uuid.SafeUUID.safe)],
     ],
 )
 @pytest.mark.parametrize("key", [None, lambda value: (value,)])

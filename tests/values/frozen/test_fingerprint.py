@@ -144,6 +144,22 @@ INSTANCES = [
     "@_s.n, @_s.again, @_s.pid = #, @_s.get, !\n@ = @_s.get",
     "class @_c(threading.Thread):\n    def get(s): return s.n + $\n@_t = [@_c(name=str(!))]\n"
     "@_t[0].n = #\n@ = lambda: sum(it.get() for it in @_t)",
+    "class @_c:\n    def load(cls, n): cls.n = n\n@_c.load(@_c, #)\n@ = lambda: @_c.n + $",
+    "class @_c:\n    def load(cls, n): cls.n = n\n@_c.load(@_c, #)\n@_s = @_c()\n"
+    "@ = lambda: @_s.n + $",
+    "class @_c:\n    def load(t): @_c._t = t\n    def get(s): return s._t['a'] + $\n"
+    "@_c.load({'a': #})\n@ = lambda: @_c().get()",
+    "class @_c:\n    def load(n):\n        global @_n\n        @_n = n\n"
+    "    def get(s): return @_n + $\n@_c.load(#)\n@ = lambda: @_c().get()",
+    "class @_c:\n    n = !\n    def __init__(s): s.count()\n    def count(s): @_c.n += 1\n"
+    "@ = lambda: @_c() and bool(@_c.n) * # + $",
+    "class @_c:\n    def mark(cls): cls.t = time.time()\n    def show(s): return s.t\n"
+    "@_c.mark(@_c)\n@ = lambda: @_c() and # + $",
+    "class @_b: pass\nclass @_c(@_b): n = #\n@ = lambda: @_b.__subclasses__()[0].n + $",
+    "def @(): return @.n + $\n@.n, @.pid = #, !",
+    "@_t = [lambda: 0]\n@_t[0].n = #\n@ = lambda: sum(it.n for it in @_t) + $",
+    "def @(k=-1):\n    @.calls += 1\n    @.memo[k] = #\n    return @.memo[k] + $\n"
+    "@.calls, @.memo = !, {!: 0}",
 ]
 PARTS += CONTAINERS + SETTINGS + INSTANCES
 COUNT = 5

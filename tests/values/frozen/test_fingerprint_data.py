@@ -54,6 +54,8 @@ def hash_it(source, **options):
         ("collections", "class C(dict): pass\nit = C()\nit.n = #"),
         ("collections", "class C(str): pass\nit = C()\nit.n = #"),
         ("collections", "it = [2**70 + #]"),
+        ("collections", "it = {#: 0}.keys()"),
+        ("dateutil.relativedelta", "it = dateutil.relativedelta.relativedelta(weekday=#)"),
         ("dsm_native", "it = dsm.freeze({'a': [{'b': #}], 'c': {1, 'a'}})"),
         ("numpy", "it = numpy.array([0, #])"),
         ("numpy", "it = numpy.zeros(2).reshape(#, -1)"),
@@ -70,6 +72,13 @@ def hash_it(source, **options):
         ("pandas", "it = pandas.Series(['#'], dtype='category')"),
         ("pandas", "it = pandas.Series([None, #], dtype='Int64')"),
         ("pandas", "it = pandas.date_range('2020-0#', periods=2, tz='UTC')"),
+        ("pandas", "it = pandas.Categorical(['#'])"),
+        ("pandas", "it = pandas.CategoricalDtype(['#'])"),
+        ("pandas", "it = pandas.array([None, #])"),
+        ("numpy", "it = numpy.poly1d([#, 0])"),
+        ("xarray", "it = xarray.DataArray([#])"),
+        ("xarray", "it = xarray.DataArray([0], {'x': [#]})"),
+        ("xarray", "it = xarray.Dataset({'a': ('x', [#])})"),
         ("polars", "it = polars.DataFrame({'a': [#], 'b': ['x']})"),
         ("polars", "it = polars.Series([None, '#'])"),
         ("pyarrow", "it = pyarrow.table({'a': [#]})"),
@@ -87,6 +96,31 @@ def test_data_counts_by_value(library, source):
     pytest.importorskip(library)
     first, same, other = (hash_it(f"import {library}\n{source}".replace("#", it)) for it in "112")
     assert first == same != other
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from flask import current_app\nit = lambda: current_app.config['VAT']",
+        "import flask\nread = lambda key: flask.current_app.config[key]\nit = lambda: read('VAT')",
+        "def it():\n from flask import current_app\n return current_app.config.get('VAT')",
+    ],
+)
+def test_named_setting_of_the_current_flask_application_counts(source):
+    digests = []
+    for rate in 1, 1, 2:
+        app = pytest.importorskip("flask").Flask("shop")
+        app.config.update(VAT=rate, SECRET_KEY=os.urandom(8))
+        with app.app_context():
+            digests.append(hash_it(source))
+    assert digests[0] == digests[1] != digests[2] != hash_it(source)
+
+
+def test_django_setting_that_a_helper_gets_as_a_string_counts():
+    pytest.importorskip("django")
+    source = "import django.conf\nsettings = django.conf.LazySettings()\nsettings.configure(N=%d)\n"
+    source += "read = lambda name: getattr(settings, name)\nit = lambda: read('N')"
+    assert hash_it(source % 1) == hash_it(source % 1) != hash_it(source % 2)
 
 
 def test_each_readable_class_has_a_reader():
