@@ -322,16 +322,16 @@ dsm_status dsm__queue_find_abandoned(dsm_call *call, const dsm_sync *sync, dsm_s
 
 static dsm_status complete(dsm_call *call, const dsm_sync *sync, uint32_t claim, uint64_t receipt,
                            bool done) {
-  bool is_shut_down = false;
+  uint64_t shutdown = 0;
   dsm_sync_await_pause(call->space, sync);
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = dsm_sync_queue_is_shut_down(call, sync, &is_shut_down);
+  dsm_status status = dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown);
   if (status == DSM_OK) status = dsm__queue_complete(call, sync, claim, receipt, done);
   dsm_lock_drop(&sync->record->lock);
   if (status != DSM_OK) return status;
-  if (is_shut_down || !done) dsm_sync_wake(sync, 0, is_shut_down ? DSM_SYNC_EVERYONE : 1);
+  if (shutdown || !done) dsm_sync_wake(sync, 0, shutdown ? DSM_SYNC_EVERYONE : 1);
   /* There is space again, or all items may be done. */
-  if (is_shut_down || is_reservation(receipt) || (done && dsm__queue_acknowledges(sync)))
+  if (shutdown || is_reservation(receipt) || (done && dsm__queue_acknowledges(sync)))
     dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE);
   return DSM_OK;
 }
