@@ -60,6 +60,25 @@ print(measure() - before, all(view == [0] for view in isolated))
 
 
 @needs_gil
+def test_many_isolated_views_share_pages_while_ids_stay_distinct():
+    ended = run("""
+import collections, random, psutil, dsm_native as dsm
+table = dsm.freeze([wrap([(n, 0)]) for n in range(20_000) for wrap in (list, dict, set)])
+def measure():
+    return psutil.Process().memory_info().vms >> 20
+before, dice, retained = measure(), random.Random(0), {}
+for step in range(60_000):
+    collections.deque(table[:400], dice.choice([0] * 30 + [3, 20]))
+    index = dice.randrange(len(table))
+    retained[index] = table[index]
+growth, ids = measure() - before, [id(view) for _ in range(5) for view in table]
+print(growth, len({*ids}) == len(ids), all(table[n] == view for n, view in retained.items()))
+""")
+    growth, *checks = ended.stdout.split()
+    assert (int(growth) < 120, checks) == (True, ["True", "True"]), (growth, ended.stderr)
+
+
+@needs_gil
 def test_views_can_be_read_where_their_range_cannot_be_mapped():
     ended = run("""
 import resource, psutil, dsm_native as dsm
