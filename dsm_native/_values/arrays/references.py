@@ -60,7 +60,9 @@ def describe_extent(extent: Extent) -> tuple[Any, ...]:
     return extent.file.path, extent.index, extent.length, os.getpid(), source
 
 
-def open_extent(path: str, index: int, length: int, pid: int, source: int | bytes) -> Extent:
+def open_extent(
+    path: str, index: int, length: int, pid: int, source: int | bytes, may_retain: bool = True
+) -> Extent:
     """Return this process's mapping of an extent that another process has."""
     extent: Extent | None = get_live(mapped, key := (path, index))
     if extent is not None:
@@ -80,6 +82,8 @@ def open_extent(path: str, index: int, length: int, pid: int, source: int | byte
         ) from None
     if _reused:
         _release_dropped(length)
+    if not may_retain:
+        return extent
     if key in _recent:
         _retain_mapping(key, extent)
     elif RETAINS_MAPPINGS:

@@ -118,6 +118,17 @@ def refer(held: list[Any], value: Any) -> Any:
     return reduce_subclass(value)
 
 
+def refer_for_loky(held: list[Any], value: Any) -> Any:
+    """Apply `refer` to an object in a call of loky."""
+    if type(value) is Extent:
+        # loky counts a retained mapping as a leak, and restarts its worker with a warning.
+        function, description = refer(held, value)
+        return function, (*description, False)
+    if _named and (address := _locate(value)) and _find_name(value, address) is not None:
+        return NotImplemented  # joblib would write each read-only copy to a file of its own
+    return refer(held, value)
+
+
 def _refer_to_tensor(tensor: Any, address: int) -> Any:
     _refuse_shared_gradient(tensor)
     if (extent := find_extent(address)) is None:

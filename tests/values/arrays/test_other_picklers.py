@@ -71,6 +71,37 @@ def test_calls_of_joblibs_default_backend_get_references(workers, tmp_path):
     check(JOBLIB, workers, str(tmp_path))
 
 
+def test_worker_of_joblib_retains_no_mapping_that_loky_would_count_as_a_leak():
+    pytest.importorskip("joblib")
+    check("""
+from joblib.externals import loky
+import psutil
+array = dsm.freeze(np.ones(8 << 20))
+def measure():
+    return psutil.Process().memory_info().rss >> 20
+with loky.ProcessPoolExecutor(1) as executor:
+    before = executor.submit(measure).result()
+    assert [*executor.map(np.sum, [array] * 3)] == [array.size] * 3
+    assert executor.submit(measure).result() - before < 48
+""")
+
+
+def test_joblib_copies_the_raw_memory_of_a_named_array_once(cluster):
+    pytest.importorskip("joblib")
+    check(
+        """
+import joblib
+out = dsm.zeros(1)
+with dsm.open(sys.argv[1]) as cluster:
+    raw = np.asarray(cluster.array("grid", (200_000,), "f8"))
+    calls = [joblib.delayed(lambda it: it.filename)(raw) for _ in range(4)]
+    assert len({*joblib.Parallel(2, batch_size=1)(calls)}) == 1
+    del raw, calls
+""",
+        cluster.name,
+    )
+
+
 def test_initializer_of_loky_gets_a_reference_and_a_chosen_pickler_stays():
     pytest.importorskip("joblib")
     check("""
