@@ -70,6 +70,7 @@ cdef extern from "mem/blocks.h" nogil:
     uint8_t *dsm_os_map(int descriptor, uint64_t offset, uint64_t size, cbool shared) noexcept
     void dsm_os_unmap(uint8_t *start, uint64_t size) noexcept
     uint64_t dsm_load_relaxed_u64(const dsm_atomic_u64 *word) noexcept
+    void dsm_os_prefault(uint8_t *start, uint64_t size) noexcept
     void dsm_os_close(int descriptor) noexcept
     uint64_t dsm_os_monotonic_ns() noexcept
     uint64_t dsm_block_offset(uint32_t index) noexcept
@@ -511,7 +512,10 @@ cdef class Block:
         if not self.word & IS_BYTES and self.lend():
             return self
         part = create_part(self.word, &target)
-        dsm_os_memory_file_prepare(target, size)
+        if is_long_work(size):
+            dsm_os_memory_file_prepare(target, size)
+        else:
+            dsm_os_prefault(<uint8_t *>target, size)
         if may_release_gil and is_long_work(size):
             with nogil:
                 memcpy(target, self.holding.mapping.memory.start, size)
