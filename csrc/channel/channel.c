@@ -50,9 +50,9 @@ static dsm_status put_locked(dsm_call *call, const dsm_sync *sync, const dsm_val
   DSM_TRY(dsm_sync_limit(call, sync, &history));
   DSM_TRY(dsm_channel_bound(call, sync, &bound));
   if (bound == DSM_SYNC_CHANNEL_SHARED) bound = UINT64_MAX;
-  bool may_pack = bound != DSM_SYNC_CHANNEL_UNMANAGED && bound >= PACKED_BOUND_MIN &&
-                  history >= DSM_PACK_MESSAGES;
   *number = last + 1;
+  bool may_pack = bound != DSM_SYNC_CHANNEL_UNMANAGED && bound >= PACKED_BOUND_MIN &&
+                  dsm_min(*number, history) >= DSM_PACK_RETAINED_MIN;
   set_word(call->space, sync, DSM_SYNC_CHANNEL_STARTED, *number);
   DSM_TRY(dsm__message_store(call, sync, *number, value, may_pack));
   DSM_CRASH_POINT("channel.stored");

@@ -21,6 +21,8 @@
 #define DSM_PACK_MESSAGES 32u
 #define DSM_PACK_MESSAGE_BYTES_MAX UINT8_MAX
 #define DSM_PACK_BYTES_MAX DSM_SYNC_BLOCK_BYTES
+/* A channel packs only once it retains this many messages, which outweigh the tail's block. */
+#define DSM_PACK_RETAINED_MIN (16 * DSM_PACK_MESSAGES)
 
 /* The start of a pack. The messages follow in order. */
 typedef struct dsm_pack_head_shm {

@@ -118,10 +118,12 @@ static void verify_outcome(crash_scenario *self, fixture *by, bool rescued) {
   }
   delete_and_sweep(by, &sync);
   for (uint64_t record = 0; record < RECORDS; record++)
-    for (uint64_t number = 1; number <= with->earlier + MESSAGES + 2; number++)
+    for (uint64_t number = 1; number <= with->earlier + MESSAGES + 2; number++) {
+      if (number > MESSAGES && number + DSM_PACK_MESSAGES < with->earlier) continue; /* trimmed */
       fixture_require(!copy_object(by, record, number, bytes) &&
                           !copy_object(by, record, DSM_PACK_FLAG | dsm_pack_of(number), bytes),
                       "no message of a deleted channel remains");
+    }
   fixture_require(!dsm_sync_blocks_measure(by->call.space, blocks, RECORDS), "no block remains");
 }
 
@@ -143,8 +145,10 @@ static void try_kills(plan with, unsigned second_every) {
   if (with.earlier) { /* only the newest of them stays, which shortens the victim's sweep */
     dsm_sync sync = open_news(&owner, &with);
     for (uint64_t number = 1; number <= with.earlier; number++) put(&owner, &sync, number, false);
-    fixture_require(dsm_channel_trim(&owner.call, &sync, with.earlier - 1, UINT64_MAX) == DSM_OK,
-                    "the channel is trimmed");
+    dsm_status status = DSM_RETRY;
+    while (status == DSM_RETRY)
+      status = dsm_channel_trim(&owner.call, &sync, with.earlier - 1, UINT64_MAX);
+    fixture_require(status == DSM_OK, "the channel is trimmed");
     dsm_sync_close(owner.call.space, sync.index);
   }
   crash_scenario_describe(&scenario, owner);
@@ -154,8 +158,8 @@ static void try_kills(plan with, unsigned second_every) {
 int main(void) {
   for (int puts_again = 0; puts_again < 2; puts_again++) {
     try_kills((plan){2, 0, 0, puts_again}, 4);
-    try_kills((plan){1000, 0, DSM_PACK_MESSAGES - 2, puts_again}, 32);
-    try_kills((plan){1000, 0, 2 * DSM_PACK_MESSAGES - 2, puts_again}, 32);
+    try_kills((plan){1000, 0, DSM_PACK_RETAINED_MIN - 2, puts_again}, 32);
+    try_kills((plan){1000, 0, DSM_PACK_RETAINED_MIN + DSM_PACK_MESSAGES - 2, puts_again}, 32);
   }
   try_kills((plan){1000, 100, 1, true}, 32);
   CHECK(crash_deaths > 100);

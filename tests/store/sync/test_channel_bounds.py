@@ -142,7 +142,7 @@ def test_invalid_bound_or_replication_factor_is_refused(shared, settings):
         shared.channel("never written", **settings)
 
 
-@pytest.mark.parametrize("history", [40, 5000])
+@pytest.mark.parametrize("history", [40, 520, 5000])
 def test_packed_and_single_messages_arrive_in_order_and_are_all_freed(cluster, history):
     rng = random.Random(history)
     kinds = [None, True, 1.5, 1 << 70, "é", b"", (1, "a"), {"k": [2]}, bytes(255), bytes(256)]
@@ -170,6 +170,15 @@ def test_small_messages_take_little_more_than_their_bytes(small):
         feed.put(bytes(32))
     assert measure(small)["feed"] < 50_000 * 2 * 44
     assert len(read_retained(small, "feed")) == 50_000
+
+
+@pytest.mark.parametrize(("history", "messages"), [(None, 100), (100, 1000)])
+def test_channels_that_retain_few_messages_take_no_block(nodeless, history, messages):
+    for job in range(20):
+        progress = nodeless.channel(f"job {job}", history)
+        for step in range(messages):
+            progress.put(step)
+    assert nodeless.stats()["memory"]["queues"] == 0
 
 
 def test_newest_skips_unread_and_lost_messages_and_then_waits(nodeless):
