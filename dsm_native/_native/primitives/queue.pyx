@@ -586,6 +586,14 @@ cdef class QueueCore(SyncCore):
         self.perform(&what)
         return what.number, what.length, what.word
 
+    def _count_occupied(self):
+        """Return the number of items and of live producers' reservations."""
+        cdef Attempt what
+        what.action = COUNT
+        if not self.try_after_reaping(&what):
+            self.perform(&what)
+        return what.word + what.number
+
     def _counts(self):
         """Return a consistent pair of counts: (waiting items, unfinished items)."""
         cdef Attempt what

@@ -342,7 +342,10 @@ class Queue(QueueCore, Generic[Item]):
     def full(self) -> bool:
         """Return whether `put` would wait. Another process can change that at any time."""
         reserved, _, items = self._count_claims()
-        return 0 < self.maxsize <= items + reserved
+        maxsize = self.maxsize
+        if items < maxsize <= items + reserved:  # a dead producer may have reserved the space
+            return maxsize <= self._count_occupied()
+        return 0 < maxsize <= items
 
     # ---- in an event loop -----------------------------------------------------------------------
 

@@ -147,6 +147,16 @@ def test_leftovers_of_a_killed_producer_are_removed(one_stripe):
     assert (frames.get(), frames._count_claims()) == (1, (0, 0, 0))
 
 
+def test_reservation_of_a_killed_producer_leaves_no_queue_full(one_stripe):
+    frames = one_stripe.queue("frames", 1)
+    frames._items()
+    with stopped_holder(one_stripe), Child(lambda send: frames.put(LARGE)) as child:
+        eventually(frames.full, "the producer has reserved the space")
+        child.kill()
+        child.wait()
+        assert (frames.full(), frames.empty()) == (False, True)
+
+
 def test_shutdown_while_a_producer_copies_refuses_and_frees_the_item(one_stripe):
     frames = one_stripe.queue("frames", 1)
     frames._items()
