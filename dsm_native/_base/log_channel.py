@@ -183,7 +183,8 @@ class LogServer:
                 run_handlers(flush_lines)
             else:
                 entry.release()
-            is_behind = self._backlog and type(self._backlog[0]) is bytes
+            # A process that continues to log must not prolong `close`.
+            is_behind = self._backlog and type(self._backlog[0]) is bytes and not self._is_closing
             if is_behind and self._backlog_bytes < BACKLOG_BYTES and time.monotonic() >= read_at:
                 read_at = self._read()
 

@@ -6,8 +6,8 @@ those of which the worker has an equal one. log_channel.py carries the records.
 
 A *twin* is the worker's copy of a handler of the program, from a fork or from the top level of the
 script. Its filters and its formatter run in the worker, where they see the live traceback and the
-context variables. The program's handler then only writes the line. A fork retains the handlers
-whose destination it shares with the program.
+context variables. The program then only writes the line (log_writers.py). A fork retains the
+handlers whose destination it shares with the program.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from dsm_native._base import log_channel, loguru_sinks
 from dsm_native._base.log_batches import PIPE_BYTES, Destination, defer_line, flush_lines
 from dsm_native._base.log_values import wrap_value
+from dsm_native._base.log_writers import write_line
 from dsm_native._native.forks import call_in_child
 
 # `multiprocessing` configures its logger in each child. PyTorch traces if its logger has a handler.
@@ -168,7 +169,7 @@ def _emit(handler: Any, text: Any, record: logging.LogRecord) -> None:
     if type(text) is str and _is_plain(handler):
 
         def write(texts: list[str]) -> None:
-            _write_line(handler, handler.terminator.join(texts), record)
+            write_line(handler, handler.terminator.join(texts), record)
 
         file = getattr(handler, "baseFilename", None)
         destination = Destination(handler, file, write, partial(_find_capacity, handler))
@@ -176,7 +177,7 @@ def _emit(handler: Any, text: Any, record: logging.LogRecord) -> None:
     else:
         if isinstance(handler, logging.StreamHandler):  # it may have deferred lines
             flush_lines()
-        _write_line(handler, text, record)
+        write_line(handler, text, record)
 
 
 def _find_capacity(handler: Any) -> float:
@@ -191,21 +192,6 @@ def _create_record(fields: dict[str, Any]) -> logging.LogRecord:
     record = logging.LogRecord.__new__(logging.LogRecord)  # the worker has run the record factory
     vars(record).update(fields)
     return record
-
-
-def _write_line(handler: Any, text: Any, record: logging.LogRecord) -> None:
-    """Have a handler emit a record without filtering or formatting it again."""
-    handler.acquire()
-    own, passes, format_other = vars(handler), handler.filter, handler.format
-    earlier = {name: own[name] for name in ("filter", "format") if name in own}
-    try:
-        own["filter"] = lambda one: one is record or passes(one)
-        own["format"] = lambda one: format_other(one) if one is not record or text is None else text
-        handler.handle(record)
-    finally:
-        del own["filter"], own["format"]
-        own.update(earlier)
-        handler.release()
 
 
 # ---- in a worker ---------------------------------------------------------------------------------

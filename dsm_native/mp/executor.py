@@ -28,7 +28,7 @@ from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.ctrl_c import note_submission, was_interrupted
+from dsm_native._native.ctrl_c import note_submission, note_wait, was_interrupted
 from dsm_native._native.tasks.call_queue import CALL, STARMAP, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
@@ -221,26 +221,30 @@ def _finish_work() -> None:
 
 
 add_step("executors", _finish_work)
+_UNFINISHED = "PENDING", "RUNNING"
 
 
-class _FutureAfterRecords(futures.Future[Any]):
-    """A future whose outcome follows the log records of its call."""
+class Future(futures.Future[Any]):
+    """A future whose outcome follows the log records of its call. A wait for it outdates Ctrl-C."""
 
-    def __init__(self, server: LogServer) -> None:
-        super().__init__()
-        self._server = server
+    _server: LogServer | None = None
 
     def result(self, timeout: float | None = None) -> Any:
+        if self._state in _UNFINISHED:
+            note_wait()
         try:
-            return super().result(timeout)
+            return futures.Future.result(self, timeout)
         finally:
-            if self.done():
+            if self._server is not None and self.done():
                 self._server.await_records()
             del self  # break the cycle from the exception through this frame to the future
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
+        if self._state in _UNFINISHED:
+            note_wait()
         error = super().exception(timeout)
-        self._server.await_records()
+        if self._server is not None:
+            self._server.await_records()
         return error
 
 
@@ -436,8 +440,9 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             if len(supervisor.places) < self._max_workers:
                 self._grow()
             note_submission()
-            server = self._defaults.server
-            future = futures.Future() if server is None else _FutureAfterRecords(server)
+            future = Future()
+            if (server := self._defaults.server) is not None:
+                future._server = server
             if type(fn) is _ChunkFunction:
                 chunk, place = args[0], (fn.next_item, fn.is_bounded, fn.cursor)
                 job = FutureJob(future, STARMAP, fn.packed, chunk, None, *place)

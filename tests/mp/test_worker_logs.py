@@ -1,5 +1,6 @@
 """A worker's log records reach the program's handlers once."""
 
+import contextvars
 import logging
 import os
 import subprocess
@@ -312,6 +313,67 @@ def test_rotating_file_has_each_line_once_and_stays_within_its_limit(tmp_path):
     assert "".join(files).splitlines() == texts
     assert [len(text) for text in files] == [990] * 10 + [100]
     assert [record.msg for record in refused] == ["\u20ac"]
+
+
+job_name = contextvars.ContextVar("job", default="none")
+
+
+class JobFormatter(logging.Formatter):
+    def format(self, record):
+        return f"{job_name.get()} {record.msg}"
+
+
+class Collector(logging.Handler):
+    text, is_patched = "", False
+
+    def emit(self, record):
+        (real,) = logging.getLogger("collected").handlers
+        self.is_patched |= not {"filter", "format"}.isdisjoint(vars(real))
+        self.text += self.format(record) + ";"
+
+    def __del__(self):
+        self.text = "closed"
+
+
+class SlottedCollector(Collector):
+    __slots__ = ("socket",)
+
+
+def log_in_job(name):
+    job_name.set(name)
+    logging.getLogger("collected").error("line")
+
+
+@pytest.mark.parametrize(
+    ("kind", "formatter", "expected"),
+    [
+        (Collector, JobFormatter(), "a line;b line;"),
+        (Collector, None, "line;line;"),
+        (SlottedCollector, logging.Formatter("%(levelno)s"), "40;40;"),
+    ],
+)
+def test_custom_handler_gets_the_line_of_the_worker_without_a_patch(
+    monkeypatch, kind, formatter, expected
+):
+    (handler := kind()).setFormatter(formatter)
+    handler.addFilter(lambda _: job_name.get() != "none")
+    monkeypatch.setattr(logging.getLogger("collected"), "handlers", [handler])
+    with mp.get_context("fork").Pool(1) as pool:
+        pool.map(log_in_job, "ab")
+    assert (handler.text, handler.is_patched) == (expected, False)
+
+
+def test_close_ends_although_each_record_is_followed_by_another(monkeypatch):
+    def deliver(_):
+        log_channel.send_record(server.address, b"next")
+
+    monkeypatch.setattr(log_channel, "GATHER_S", 0)
+    server = log_channel.LogServer(deliver)
+    deliver(None), deliver(None)
+    server.start()
+    (closer := threading.Thread(target=server.close, daemon=True)).start()
+    eventually(lambda: not closer.is_alive(), "the server closes")
+    log_channel._close_connections()
 
 
 class ServiceError(Exception):

@@ -6,7 +6,8 @@ have in each submitter.
 - A variable that any import has set stays, for each submitter that has its earlier value.
 - Another program mismatches (releases.py) if one of the program's own modules has named a variable
   or asked for the directory during its import, and that program has another value. A copy of all
-  variables does not count. `CUDA_VISIBLE_DEVICES` counts once CUDA has started.
+  variables counts only for those that a settings class declares (settings_classes.py).
+  `CUDA_VISIBLE_DEVICES` counts once CUDA has started.
 
 Python reports no read of a variable, so a node gives `os.environ` a subclass and wraps `os.getcwd`.
 No process of the program is changed. Any thread may import.
@@ -26,6 +27,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.installed import is_installed
 from dsm_native._native import upstream
+from dsm_native._tasks.nodes.settings_classes import Declared, find_declared
 from dsm_native._tasks.nodes.surroundings import NODE_VARIABLES, Place
 
 _DIRECTORY = b"="  # stands for the directory among the names of variables
@@ -49,6 +51,7 @@ class _Imports(threading.local):
 
 _imports = _Imports()
 _uses: dict[tuple[str, bytes], _Use] = {}  # by module and name, in the order of the first use
+_declared: dict[str, tuple[Declared, str]] = {}  # by a module that has copied, with the submitter
 _program = ""
 _cuda: _Use | None = None
 
@@ -73,6 +76,18 @@ def _note_use(spec: ModuleSpec, name: bytes, before: bytes | None, after: bytes 
         if earlier is not None and earlier.program == _program:
             before = earlier.before
         _uses[spec.name, name] = _Use(before, after, _program, is_own)
+
+
+def _note_copy(spec: ModuleSpec) -> None:
+    if is_installed(spec.name, spec.origin) or (declared := find_declared()) is None:
+        return
+    _declared[spec.name] = declared, _program
+    for name, value in posix.environ.copy().items():
+        if declared.includes(name):
+            _note_use(spec, name, value, value)
+    if declared.uses_directory:
+        with contextlib.suppress(OSError):  # it was removed
+            os.getcwd()
 
 
 def _noting(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -104,7 +119,8 @@ class _WatchedEnviron(_Environ):  # type: ignore[misc]
 
     def __iter__(self) -> Iterator[Any]:
         keys = [*super().__iter__()]
-        if _find_running_import() is not None:
+        if (spec := _find_running_import()) is not None:
+            _note_copy(spec)
             _imports.listed = {key: key for key in keys}
         return iter(keys)
 
@@ -158,14 +174,24 @@ def find_other_input(token: str, place: Place) -> str:
         if values.get(name) in (use.before, use.after):
             values[name] = use.after
         elif use.is_own and use.program != token:
-            what = "the directory" if name == _DIRECTORY else f"the variable {os.fsdecode(name)}"
-            return f"the import of {module!r} has used {what}, which differs in this program"
+            return _describe_difference(module, name)
+    for module, (declared, program) in _declared.copy().items():
+        if module in sys.modules and program != token:
+            for name in filter(declared.includes, place.variables):  # it was unset at the import
+                is_new = (module, name) not in _uses and values[name] is not None
+                if is_new and os.fsdecode(name) not in NODE_VARIABLES:
+                    return _describe_difference(module, name)
     devices = posix.environ.get(_DEVICES)
     if _cuda is None and values.get(_DEVICES) != devices and _has_cuda_started():
         _cuda = _Use(devices, devices, _program, True)
     if _cuda is not None and _cuda.program != token and values.get(_DEVICES) != _cuda.after:
         return f"CUDA has started with another value of {_DEVICES.decode()}"
     return ""
+
+
+def _describe_difference(module: str, name: bytes) -> str:
+    what = "the directory" if name == _DIRECTORY else f"the variable {os.fsdecode(name)}"
+    return f"the import of {module!r} has used {what}, which differs in this program"
 
 
 def _has_cuda_started() -> bool:

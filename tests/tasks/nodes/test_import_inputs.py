@@ -69,6 +69,37 @@ def test_node_restarts_for_a_program_with_another_input_of_an_import(run_job, so
     assert name in logs[1]
 
 
+SETTINGS = """
+import pydantic, pydantic_settings
+class Database(pydantic.BaseModel):
+    host: str = "-"
+class Settings(pydantic_settings.BaseSettings, env_prefix="app_", env_nested_delimiter="__"):
+    output: str = "-"
+    region: str = pydantic.Field("-", validation_alias=pydantic.AliasChoices("AREA", "ZONE"))
+    database: Database = Database()
+settings = Settings()
+VALUE = settings.output + settings.region + settings.database.host
+"""
+
+
+def test_node_restarts_only_for_the_variables_that_a_settings_class_declares(run_job):
+    pytest.importorskip("pydantic_settings")
+    first = run_job(SETTINGS, APP_OUTPUT="a")
+    assert run_job(SETTINGS, "other", APP_OUTPUT="a", OUTPUT="b")[:2] == (first[0], "a--")
+    assert run_job(SETTINGS, APP_OUTPUT="b")[1] == "b--"
+    assert run_job(SETTINGS, APP_OUTPUT="b", ZONE="c")[1] == "bc-"
+    assert run_job(SETTINGS, APP_OUTPUT="b", ZONE="c", APP_DATABASE__HOST="d")[1] == "bcd"
+
+
+def test_node_restarts_for_the_directory_of_a_settings_file(run_job, tmp_path):
+    pytest.importorskip("pydantic_settings")
+    source = SETTINGS.replace("env_prefix", "env_file='.env', env_prefix")
+    for folder in "ab":
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / ".env").write_text(f"APP_OUTPUT={folder}")
+        assert run_job(source, folder)[1] == f"{folder}--"
+
+
 def test_copies_and_the_imports_of_libraries_restart_no_node(run_job, tmp_path):
     (packages := tmp_path / "site-packages").mkdir()
     (packages / "library.py").write_text("import os\nos.getenv('OTHER'), os.getcwd()")

@@ -80,6 +80,9 @@ threading.Thread(target=asyncio.run, args=(serve(),)).start()
         "with cluster: cluster.map(fan_out, [0])",
         "cluster.executor(max_tasks_per_child=1).submit(fan_out)",
         "cluster.submit(abs, 1); press_ctrl_c(); save_all(cluster)",
+        "import dsm_native.mp; pool = dsm.mp.get_context('fork').ProcessPoolExecutor(1)\n"
+        "future = pool.submit(time.sleep, 0.5); save_all(pool); press_ctrl_c()\n"
+        "pool.shutdown() if future.done() else future.result()",
         # Another task needs the input of the one that is given up.
         "shared = cluster.submit(time.sleep, 0.2); give_up(cluster.submit(str, shared))\n"
         "cluster.submit(lambda _: [*map(save, range(5))], shared)",
@@ -117,6 +120,13 @@ def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
     ],
 )
 def test_other_endings_do_not_wait(name, tmp_path, ending):
+    run(PROGRAM + ending, name, str(tmp_path))
+    assert not os.listdir(tmp_path)
+
+
+def test_exit_follows_ctrl_c_behind_the_handler_of_polars(name, tmp_path):
+    pytest.importorskip("polars")
+    ending = "import polars; cluster.submit(time.sleep, 600); save_all(cluster); press_ctrl_c()"
     run(PROGRAM + ending, name, str(tmp_path))
     assert not os.listdir(tmp_path)
 
