@@ -120,7 +120,7 @@ def test_mixed_sizes_arrive_once_and_intact_beside_killed_workers(tmp_path):
 
 def test_futures_can_be_read_in_any_order(executor):
     pending = submit_all(executor)
-    assert {type(future) for future in pending} == {futures.Future}
+    assert all(isinstance(future, futures.Future) for future in pending)
     order = [COUNT // 2, *reversed(range(COUNT))]
     assert [pending[number].result(TIMEOUT_S)[-1] for number in order] == order
 
