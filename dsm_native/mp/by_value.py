@@ -14,8 +14,11 @@ import linecache
 import os
 import sys
 from collections.abc import Callable, Iterator
+from itertools import count
+from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from dsm_native._base.notes import add_note
 from dsm_native._native.tasks.call_queue import is_definition
@@ -36,6 +39,9 @@ _REDUCERS = {
     for kind, reduce in pickling.Pickler.dispatch_table.items()
     if reduce is not copyreg.dispatch_table.get(kind)
 }
+# A new cached function starts empty in the workers too, even at the address of an earlier one.
+_cache_tokens: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+_serials = count(1)
 
 
 class _Call:
@@ -79,6 +85,14 @@ class Submission:
         """Raise UsageError if a map would repeat the numbers of a generator in a closure."""
         refuse_bound_generators(function, iterables, lambda one: not self.script.lacks(one))
 
+    def list_bindings(self, function: FunctionType) -> Bindings:
+        """Return the bindings of a function, with the globals that it has carried."""
+        module, namespace = name_module(function.__globals__), function.__globals__
+        values = [
+            self.carried.get((module, name), namespace) for name in globals_of(function.__code__)
+        ]
+        return Bindings(function, values, self.script)
+
     def omit_unsendable(self, error: Exception, can_pickle: Callable[[Any], bool]) -> bool:
         """Return whether another attempt may succeed, or else name the globals that have failed.
 
@@ -98,6 +112,31 @@ class Submission:
                 "pickled; create it in the pool's initializer, so that each worker has its own",
             )
         return False
+
+
+class Bindings:
+    """The objects that decide the pickle of a function that has only constants and names."""
+
+    def __init__(self, function: FunctionType, values: list[Any], script: WorkerScript) -> None:
+        self._objects, self._script = [*_list_own(function), *values], script
+        self._named = [one for one in values if is_definition(one)]
+        self._module_count = len(sys.modules)  # the pickle lists the submodules that it may use
+
+    def match(self, function: Any) -> bool:
+        """Return whether a callable would have the same pickle."""
+        if type(function) is not FunctionType or function.__code__ is not self._objects[0]:
+            return False
+        namespace, objects = function.__globals__, _list_own(function)
+        objects += [namespace.get(name, namespace) for name in globals_of(function.__code__)]
+        if len(objects) != len(self._objects) or not all(map(is_, objects, self._objects)):
+            return False
+        is_named = not any(map(self._script.lacks, self._named))
+        return is_named and len(sys.modules) == self._module_count
+
+
+def _list_own(function: FunctionType) -> list[Any]:
+    names = function.__qualname__, *vars(function), None, *(function.__kwdefaults__ or ())
+    return [function.__code__, function.__globals__, *names, *list_captured(function)]
 
 
 class PoolPickler(pickling.Pickler):
@@ -172,7 +211,8 @@ class PoolPickler(pickling.Pickler):
         if type(value) is CachedFunction:
             arguments = vars(value)["__wrapped__"], vars(value)["cache_parameters"]()
             is_retained = self._find_globals is scopes.find_retained_globals
-            return scopes.find_cache, (id(value) if is_retained else None, *arguments)
+            token = _cache_tokens.setdefault(value, next(_serials)) if is_retained else None
+            return scopes.find_cache, (token, *arguments)
         reduction = super().reducer_override(value)
         if reduction is NotImplemented or len(reduction) < 6:
             return reduction

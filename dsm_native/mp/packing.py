@@ -21,6 +21,7 @@ from dsm_native.exceptions import UsageError
 from dsm_native.mp.script import WorkerScript
 
 if TYPE_CHECKING:
+    from dsm_native.mp.by_value import Bindings
     from dsm_native.mp.parcels import Parcel
     from dsm_native.mp.pieces import PieceStore
     from dsm_native.mp.reducers import Reducer
@@ -49,6 +50,7 @@ class Packer:
         self.script, self._initializer = WorkerScript(method), initializer
         self._files: PieceStore | None = None
         self._held: Any = None  # what the initializer's latest pickle refers to
+        self._latest: tuple[Bindings, Parcel] | None = None  # a loop may submit its function again
 
     @property
     def bytes_written(self) -> int:
@@ -57,6 +59,7 @@ class Packer:
 
     def close(self) -> None:
         """Free the files of all parcels."""
+        self._latest = None
         if self._files:
             self._files.close()
 
@@ -85,7 +88,21 @@ class Packer:
         if not (missing or self._may_pass_new_definition(args, kwargs)) or is_customized():
             return function
         passed = [one for one in missing if one is not function]
-        return self._seal(self._create_parcel(function, passed, (args, kwargs))).bind(args, kwargs)
+        if not passed and (parcel := self._find_latest(function)):
+            return parcel
+        parcel = self._seal(self._create_parcel(function, passed, (args, kwargs)))
+        parcel.bind(args, kwargs)
+        if parcel.is_reusable():
+            assert parcel.reducer.submission is not None
+            self._latest = parcel.reducer.submission.list_bindings(function), parcel
+        return parcel
+
+    def _find_latest(self, function: Any) -> Parcel | None:
+        """Return the parcel of an earlier call, if a new one would be equal."""
+        if (latest := self._latest) is None or not latest[0].match(function):
+            return None
+        parcel = latest[1]
+        return parcel if parcel.reduces_items or not self.script.has_new_definition() else None
 
     def _may_pass_new_definition(self, args: Any, kwargs: Any) -> bool:
         is_plain = not kwargs and type(args) is tuple and _SCALARS.issuperset(map(type, args))

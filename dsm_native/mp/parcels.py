@@ -17,9 +17,11 @@ from __future__ import annotations
 import gc
 import os
 import pickle
+import sys
 from contextlib import suppress
+from functools import cache
 from itertools import count, islice
-from types import CellType, CodeType, FunctionType
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.tasks.call_queue import (
@@ -61,6 +63,13 @@ def _is_of_numpy_or_pandas(value: Any) -> bool:
     return str(type(value).__module__).partition(".")[0] in ("numpy", "pandas")
 
 
+def _is_fixed(value: Any) -> bool:
+    """Return whether a global is a constant, a definition or an imported module."""
+    if type(value) is ModuleType:
+        return sys.modules.get(value.__name__) is value
+    return type(value) in _ATOMS or is_definition(value)
+
+
 def _list_buffers(part: Part) -> list[Any]:
     return [*part.message, *part.pickle_buffers]
 
@@ -88,6 +97,8 @@ class Parcel(BaseParcel):
         stream_bytes: The size of all streams.
         is_large: Whether the parcel is worth files.
         is_single_use: Whether the pickle names a descriptor, so that each call needs a new one.
+        reduces_items: The argument of `seal`.
+        is_constant: Whether the sealed callable is a function whose copies are interchangeable.
     """
 
     def __init__(
@@ -115,7 +126,7 @@ class Parcel(BaseParcel):
         self._size = sum(len(one) for part in self._parts for one in _list_buffers(part))
         self.is_large = self._size >= LARGE_BYTES
         self._serial: int = original._serial if original else next(_serials)
-        self._uses, self._reduces_items = iter([True]), False
+        self._uses, self.reduces_items = iter([True]), False
         self._objects: dict[int, tuple[int, Any]] | None = None  # a readable copy of the memos
         self._bound: tuple[bool, _Encoded, bool] | None = None
 
@@ -195,15 +206,34 @@ class Parcel(BaseParcel):
             is_lazy: Whether the parcel's objects may change before an item refers to them.
             reduces_items: Whether the items may have definitions that the workers lack by name.
         """
-        self._store, self._is_lazy, self._reduces_items = store, is_lazy, reduces_items
+        self._store, self._is_lazy, self.reduces_items = store, is_lazy, reduces_items
         if not (is_lazy and self._retains_state()):
             self._retained_memo = None
         if is_lazy and not self._has_state():
             self._memo = None
         self._sealed = [self._seal_part(part) for part in self._parts]
-        self._scope = None if self._site is None else (self._site, self._compute_version())
-        self._parts = []
+        self._traits = None if self._site is None else self._list_traits()
+        self.is_constant = self._is_constant()
+        self._held += [one.shared for one in self._picklers if one]
+        self._parts, self._picklers = [], []
         return self
+
+    def _list_traits(self) -> tuple[Any, ...]:
+        """Return the fields of `scopes.Traits`."""
+        held = [one for part in self._parts[: self._retained_count] for one in part.held or ()]
+        shared_bytes = sum(getattr(one, "length", 0) for one in held)  # those of the extents
+        version = self._compute_version()
+        return version, self._size, shared_bytes, self.assigns_globals, self.is_single_use
+
+    def _is_constant(self) -> bool:
+        if not self._retained_count or self._repeated or type(self.function) is not FunctionType:
+            return False
+        return _ATOMS.issuperset(map(type, list_captured(self.function)))
+
+    def is_reusable(self) -> bool:
+        """Return whether the sealed parcel is small, and has only one function and constants."""
+        is_alone = self.is_constant and len(self._definitions) == 1 and not self.is_large
+        return is_alone and all(map(_is_fixed, self.carried))
 
     def _seal_part(self, part: Part) -> _Sealed:
         stream, *buffers = _list_buffers(part)
@@ -242,7 +272,7 @@ class Parcel(BaseParcel):
             parcel = Parcel(self.function, self._repeated, self.reducer, original=self)
             parcel.is_declined = self.is_declined
             parcel.is_large &= is_used  # unlike files, messages count against the bytes sent ahead
-            parcel.seal(self._store, is_lazy=False, reduces_items=self._reduces_items)
+            parcel.seal(self._store, is_lazy=False, reduces_items=self.reduces_items)
             return parcel.dump(request)
         items = self._bound or self._dump_items((mode, args, kwargs))
         is_continued, (message, held, held_bytes), is_by_value = items
@@ -252,7 +282,8 @@ class Parcel(BaseParcel):
             [one.describe(self.is_declined, copied) if type(one) is Piece else one for one in part]
             for part in self._sealed
         ]
-        scope = self._scope and (*self._scope, self._size, self._retained_count, self.is_single_use)
+        key = self._serial if self.is_constant and not is_continued else None
+        scope = self._traits and (self._site, self._traits, self._retained_count, key)
         form = parts, len(copied), scope, is_continued, stream, is_by_value
         head = pickle.dumps((PARCEL, load_call, form, None))
         return [head, *copied, *buffers] if copied or buffers else head, (self, held), held_bytes
@@ -282,10 +313,10 @@ class Parcel(BaseParcel):
         has_keywords = kwargs and type(kwargs) is not int  # which is the chunk size of a bundle
         is_plain = not has_keywords and type(args) is tuple and _ATOMS.issuperset(map(type, args))
         memo, has_sent = None if self._is_lazy else self._memo, bool(self.reducer.submission)
-        if is_plain or (memo is None and not self._reduces_items):
+        if is_plain or (memo is None and not self.reduces_items):
             with suppress(pickle.PicklingError, AttributeError):  # an item has no name
                 return False, dump_call(call), has_sent
-        elif not self._reduces_items:
+        elif not self.reduces_items:
             with suppress(pickle.PicklingError, AttributeError):
                 part = Part(call, None, memo, has_items=True)
                 return True, (part.message, part.held, part.held_bytes), has_sent
@@ -335,17 +366,27 @@ def _read_parts(parts: list[Any], copied: Iterator[Any]) -> tuple[list[Any], lis
     return messages, pickle_buffers
 
 
+@cache
+def _import_scopes() -> Any:
+    from dsm_native.mp import scopes
+
+    return scopes
+
+
 def load_call(head: tuple[Any, ...], buffers: list[Any]) -> tuple[Any, Receipt | None]:
     """Return the request, or None if a file is out of reach, and its definitions by value."""
     parts, copied_count, scope_form, is_continued, item_stream, is_by_value = head
     copied, scope, receipt, retained, retained_count = iter(buffers), None, None, None, 0
+    key, item_message = None, [item_stream, *buffers[copied_count:]]
     if is_by_value:
-        from dsm_native.mp import scopes
+        scopes = _import_scopes()
     if scope_form is not None:
-        site, version, size, retained_count, is_used_once = scope_form
-        scope = scopes.open_scope(site, version, size)
-        if is_used_once:
-            scope.definitions = None
+        site, traits, retained_count, key = scope_form
+        scope = scopes.open_scope(site, traits)
+        if key is not None and scope.constant[0] == key:
+            (receipt := scopes.Receipt(scope)).enter()
+            mode, args, kwargs = decode(item_message)
+            return (mode, scope.constant[1], args, kwargs), receipt
         if retained_count and scope.definitions is None:
             if (retained := _read_parts(parts[:retained_count], copied)) is None:
                 return None, None
@@ -359,9 +400,11 @@ def load_call(head: tuple[Any, ...], buffers: list[Any]) -> tuple[Any, Receipt |
         if retained is not None:
             receipt.scope.load(lambda: load_parts(*retained)[-1])
         receipt.enter()
-    (messages, pickle_buffers), item_message = fresh, [item_stream, *buffers[copied_count:]]
+    messages, pickle_buffers = fresh
     values = load_parts([*messages, item_message] if is_continued else messages, pickle_buffers)
     mode, args, kwargs = values.pop() if is_continued else decode(item_message)
+    if scope is not None and key is not None:
+        scope.constant = key, values[-1][0]
     return (mode, values[-1][0], args, kwargs), receipt
 
 

@@ -2,6 +2,7 @@
 
 A *scope* holds those of one version of a callable. The worker retains the latest version of a few
 callables. Globals that the initializer has set stay the worker's, and each call borrows them.
+A connection or a large shared array is released after each call, so that the program can free it.
 Only the thread that runs the calls uses this module.
 """
 
@@ -15,20 +16,35 @@ import weakref
 from collections.abc import Callable
 from functools import lru_cache, partial, update_wrapper
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
+from dsm_native._native import steady_time as time
 from dsm_native._tasks.shipping.namespaces import ORIGIN, Namespaces
+from dsm_native._tasks.shipping.sharing import list_within
+from dsm_native._values.arrays.shared_views import needs_reducer
 from dsm_native.mp.initializers import initialized, name_module
 from dsm_native.mp.script import MAIN
 
 SCOPES_MAX = 4
 OLDER_BYTES_MAX = 64 << 20  # of the pickles of all scopes, unless only one is left
 COLLECTED_BYTES = 8 << 20  # a larger scope is freed at once, although its functions form cycles
+COLLECTED_AGE_S = 1.0  # likewise an older one whose tasks assign globals, which may be a model
+PINNED_BYTES_MAX = 8 << 20  # of shared memory that a scope may keep alive between calls
 
 Globals = dict[str, Any]
 
 sent_classes: weakref.WeakValueDictionary[int, type] = weakref.WeakValueDictionary()  # the owner's
 _received_classes: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
+
+
+class Traits(NamedTuple):
+    """Describes one version of a callable. A call's head holds it as a plain tuple."""
+
+    version: Any = None
+    size: int = 0  # of its pickles
+    shared_bytes: int = 0  # to which its retained pickle refers
+    assigns_globals: bool = False
+    is_single_use: bool = False
 
 
 class Scope:
@@ -39,10 +55,13 @@ class Scope:
         namespaces: The copied globals, by their origin.
         borrowed: The names in each of those that stand for the worker's globals.
         caches: Each cached function, and the callable that computes its results.
+        constant: The latest callable without state, and a key of its pickle.
     """
 
-    def __init__(self, version: Any, size: int) -> None:
-        self.version, self.size = version, size
+    def __init__(self, traits: Traits) -> None:
+        self.traits, self._created_at = traits, time.monotonic()
+        self.constant: tuple[Any, Any] = None, None
+        self._pinning: list[tuple[Globals, str]] | None = None  # the globals with shared memory
         self.definitions: list[Any] | None = None
         self.namespaces: dict[int, Globals] = {}
         self.borrowed: dict[int, set[str]] = {}
@@ -50,11 +69,34 @@ class Scope:
         self._restorers: list[Callable[[], None]] = []
 
     def load(self, decode: Callable[[], Any]) -> None:
-        """Load the retained pickle."""
+        """Load the retained pickle. The globals that `release` has left keep their values."""
+        left = [(namespace, namespace.copy()) for namespace in self.namespaces.values()]
         (contents, first, others), self._restorers = Namespaces().load_retained(decode)
-        for namespace, values in contents:
+        for namespace, values in *contents, *left:
             namespace.update(values)
         self.definitions = [*first, *others]
+        if self._pinning is None and self.traits.shared_bytes > PINNED_BYTES_MAX:
+            self._pinning = [
+                (namespace, name)
+                for namespace in self.namespaces.values()
+                for name, value in namespace.items()
+                if name != "__builtins__" and any(map(_is_shared, list_within(value, object)))
+            ]
+
+    def release(self) -> None:
+        """Drop the objects that must not outlive a call. The next call loads them again."""
+        if self._pinning and not self.traits.is_single_use:
+            for namespace, name in self._pinning:
+                namespace.pop(name, None)
+        elif self.definitions is None or self.traits.is_single_use:
+            self.namespaces, self.borrowed, self._pinning = {}, {}, None
+        else:
+            return
+        self.definitions, self.constant, self._restorers = None, (None, None), []
+
+    def may_hold_model(self) -> bool:
+        """Return whether tasks have had the time to assign a large global."""
+        return self.traits.assigns_globals and time.monotonic() - self._created_at > COLLECTED_AGE_S
 
     def restore(self) -> None:
         """Give each class its attributes, which another scope may have replaced."""
@@ -62,16 +104,20 @@ class Scope:
             restore()
 
 
+def _is_shared(value: Any) -> bool:
+    return str(type(value).__module__).startswith("dsm_native.") or needs_reducer(value)
+
+
 _scopes: dict[Any, Scope] = {}  # by the callable's place in the source; the oldest is first
 
 
-def open_scope(site: Any, version: Any, size: int) -> Scope:
+def open_scope(site: Any, traits: tuple[Any, ...]) -> Scope:
     """Return the scope of a callable. A new version replaces the earlier one."""
-    if (scope := _scopes.pop(site, None)) is None or scope.version != version:
-        dropped, scope = [scope] if scope else [], Scope(version, size)
+    if (scope := _scopes.pop(site, None)) is None or scope.traits[0] != traits[0]:
+        dropped, scope = [scope] if scope else [], Scope(Traits(*traits))
         while _scopes and (
             len(_scopes) >= SCOPES_MAX
-            or size + sum(one.size for one in _scopes.values()) > OLDER_BYTES_MAX
+            or sum(one.traits.size for one in (scope, *_scopes.values())) > OLDER_BYTES_MAX
         ):
             dropped.append(_scopes.pop(next(iter(_scopes))))
         _free_scopes(dropped)
@@ -80,11 +126,12 @@ def open_scope(site: Any, version: Any, size: int) -> Scope:
 
 
 def _free_scopes(dropped: list[Scope]) -> None:
-    size = sum(scope.size for scope in dropped)
+    size = sum(scope.traits.size for scope in dropped)
+    is_large = size > COLLECTED_BYTES or any(map(Scope.may_hold_model, dropped))
     for clear in [cached.cache_clear for scope in dropped for cached, _ in scope.caches.values()]:
         clear()
     dropped.clear()
-    if size > COLLECTED_BYTES:
+    if is_large:
         gc.collect()
 
 
@@ -94,11 +141,11 @@ class Receipt:
     current: Receipt | None = None
 
     def __init__(self, scope: Scope | None) -> None:
-        self.scope = scope or Scope(None, 0)
+        self.scope = scope or Scope(Traits())
         self._loans: list[tuple[Globals, Globals, str, Any]] = []
         Receipt.current = self
-        if self.scope.definitions is None:  # the call brings its own globals
-            self.scope.namespaces, self.scope.borrowed = {}, {}
+        if self.scope.definitions is None:  # an earlier call may have failed to load
+            self.scope.release()
 
     @property
     def result_reducer(self) -> Callable[[Any], Any] | None:
@@ -126,8 +173,7 @@ class Receipt:
             if copy.get(name, value) is not value:
                 own[name] = copy[name]
         self._loans.clear()
-        if self.scope.definitions is None:
-            self.scope.namespaces = {}
+        self.scope.release()
         Receipt.current = None
 
 

@@ -1,11 +1,13 @@
 """The pools of `dsm_native.mp` send the functions that their workers cannot find by name."""
 
 import dataclasses
+import gc
 import mmap
 import os
 import threading
 from functools import cache, partial
 from multiprocessing.shared_memory import SharedMemory
+from pathlib import Path
 
 import numpy as np
 import pool_calls as calls
@@ -162,6 +164,66 @@ def test_helper_retains_its_cache(shares):
         options.append(2)
         assert pool.apply(predict, [0]) != earlier
     mp.resource_sharer.stop()
+
+
+def test_new_cached_function_starts_empty_in_the_workers(tmp_path):
+    def read(pool, text):
+        @cache
+        def load():
+            return (tmp_path / "model").read_text()
+
+        (tmp_path / "model").write_text(text)
+        results = pool.map(lambda _: load(), [0])
+        pool.map(abs, [0])
+        return results[0]
+
+    with FORK.Pool(1) as pool:
+        texts = [read(pool, text) for text in "abcde" if gc.collect(1) >= 0]
+    assert texts == [*"abcde"]
+
+
+def count_shared_bytes():
+    lines = [line.split() for line in Path("/proc/self/maps").read_text().splitlines()]
+    ranges = [line[0].split("-") for line in lines if line[1].endswith("s")]
+    return sum(int(end, 16) - int(start, 16) for start, end in ranges)
+
+
+def test_worker_releases_a_large_shared_global_and_retains_the_others():
+    def write(at):
+        global LOADED  # noqa: PLW0603
+        SETTINGS["output"][at] = 7
+        return (LOADED := LOADED or os.urandom(8))
+
+    with FORK.Pool(1) as pool:
+        before = pool.apply(count_shared_bytes)
+        SETTINGS["output"] = dsm.zeros(64 << 20, "u1")
+        assert len({*pool.imap(write, range(3)), pool.apply(write, [3])}) == 1
+        assert SETTINGS.pop("output")[:5].tolist() == [7, 7, 7, 7, 0]
+        eventually(lambda: pool.apply(count_shared_bytes) < before + (32 << 20), "it is unmapped")
+
+
+def test_worker_retains_no_connection_of_the_globals(monkeypatch):
+    with FORK.Pool(1) as pool:
+        reader, writer = mp.Pipe(False)
+        monkeypatch.setitem(SETTINGS, "writer", writer)
+        with reader:
+            with writer:
+                pool.apply(lambda: SETTINGS["writer"].send(1))
+            assert (reader.recv(), reader.poll(TIMEOUT_S)) == (1, True)
+            pytest.raises(EOFError, reader.recv)
+    mp.resource_sharer.stop()
+
+
+def test_repeated_lambda_has_the_current_value_of_each_constant(pool, monkeypatch):
+    def submit(captured, default):
+        return pool.apply_async(lambda item, last=default: (item, LOADED, captured, last), [[0]])
+
+    rows = [(1, 1, 1), (1, 1, 1), (1.0, 1, 1), (1.0, True, 1), (1.0, True, -0.0), (1, 1, 1)]
+    results = []
+    for first, *others in rows:
+        monkeypatch.setitem(globals(), "LOADED", first)
+        results.append(submit(*others))
+    assert [repr(one.get(TIMEOUT_S)) for one in results] == [repr(([0], *row)) for row in rows]
 
 
 def test_object_of_both_a_global_and_the_call_stays_one_and_is_fresh(monkeypatch):
