@@ -19,9 +19,9 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from dsm_native._native import steady_time as time
+from dsm_native._tasks.shipping.mapped import may_be_own_memory
 from dsm_native._tasks.shipping.namespaces import ORIGIN, Namespaces
 from dsm_native._tasks.shipping.sharing import list_within
-from dsm_native._values.arrays.shared_views import needs_reducer
 from dsm_native.mp.initializers import initialized, name_module
 from dsm_native.mp.script import MAIN
 
@@ -80,7 +80,8 @@ class Scope:
                 (namespace, name)
                 for namespace in self.namespaces.values()
                 for name, value in namespace.items()
-                if name != "__builtins__" and any(map(_is_shared, list_within(value, object)))
+                if name != "__builtins__"
+                and any(map(may_be_own_memory, list_within(value, object)))
             ]
 
     def release(self) -> None:
@@ -102,10 +103,6 @@ class Scope:
         """Give each class its attributes, which another scope may have replaced."""
         for restore in self._restorers:
             restore()
-
-
-def _is_shared(value: Any) -> bool:
-    return str(type(value).__module__).startswith("dsm_native.") or needs_reducer(value)
 
 
 _scopes: dict[Any, Scope] = {}  # by the callable's place in the source; the oldest is first

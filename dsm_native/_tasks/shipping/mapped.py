@@ -23,6 +23,7 @@ from dsm_native._native import upstream
 from dsm_native._native.arrays.files import find_address
 from dsm_native._native.lifetime.proc import list_mappings
 from dsm_native._tasks.shipping import tensors
+from dsm_native._values.arrays.shared_views import needs_reducer
 from dsm_native._values.arrays.subclasses import has_own_pickling, reduce_subclass
 from dsm_native.exceptions import UsageError
 
@@ -166,6 +167,11 @@ class Mappings:
         if self._held is not None and path != span.path:
             self._held.append(value)
         return _refer(value, extent[0], span._replace(path=path))
+
+
+def may_be_own_memory(value: Any) -> bool:
+    """Return whether a value is an object of this package, or a view of its shared memory."""
+    return str(type(value).__module__).startswith("dsm_native.") or needs_reducer(value)
 
 
 def reduce_array(array: Any) -> Any:
