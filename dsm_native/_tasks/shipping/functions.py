@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.tasks.payload import living
 from dsm_native._native.tasks.worker_channel import Function
+from dsm_native._native.values.generators import reduce_global_generator
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.regions.region import Region
 from dsm_native._tasks.shipping.global_generators import note_initializer
@@ -69,6 +70,8 @@ def _fingerprint_parts(function: Any, depth: int) -> list[Any]:
         kind = type(value)
         if kind in _ATOMS:
             parts.append((kind, value or repr(value)))  # 0.0 equals -0.0
+        elif kind is types.BuiltinMethodType and not _is_constant_owner(value.__self__):
+            raise _Unstable  # as in `lookup = table.get`
         elif isinstance(value, _CONSTANT) or (
             isinstance(value, type | types.FunctionType) and is_importable(value)
         ):
@@ -76,6 +79,11 @@ def _fingerprint_parts(function: Any, depth: int) -> list[Any]:
         elif value is not function:
             parts += _fingerprint_parts(value, depth - 1)
     return parts
+
+
+def _is_constant_owner(owner: Any) -> bool:
+    is_fixed = type(owner) in _ATOMS or isinstance(owner, (type, *_CONSTANT))
+    return is_fixed or bool(reduce_global_generator(owner))
 
 
 def has_state(value: Any) -> bool:

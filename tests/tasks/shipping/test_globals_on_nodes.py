@@ -144,6 +144,18 @@ def test_global_method_of_a_private_generator_is_refused(node, script):
         assert len(set(node.map(script.draw, range(3)))) == 3
 
 
+def test_method_of_a_builtin_container_has_its_current_contents(node):
+    prices = {}
+    lookup = prices.get
+
+    def read():
+        return lookup("pear")
+
+    for price in 1, 2:
+        prices["pear"] = price
+        assert node.submit(read).result() == price
+
+
 def test_large_function_is_released_with_its_global(node, script):
     stored = node._get_scheduler().payloads.stored
     script.DATA = np.zeros(1 << 22)
