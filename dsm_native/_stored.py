@@ -15,6 +15,7 @@ Definition = TypeVar("Definition", bound=Callable[..., Any])
 HOMES = {
     "_base.memory_limit": "MemoryLimit",
     "_base.task_settings": "TaskSettings",
+    "_cluster.on_host": "_WithoutObjects",
     "_cluster.opening": "_reattach_opened",
     "_cluster.pools.pool": "_same_pool",
     "_etcd.application": "_region_again arrive",

@@ -3,6 +3,8 @@
 A worker stacks each batch of 77 MB directly into shared memory, and the loop uses it there.
 """
 
+import os
+
 import numpy as np
 import torch
 
@@ -34,7 +36,8 @@ if __name__ == "__main__":
     head = torch.nn.AdaptiveAvgPool2d(1), torch.nn.Flatten(), torch.nn.Linear(8, CLASSES)
     model = torch.nn.Sequential(*layers, *head)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-    loader = DataLoader(Photos(), batch_size=128, shuffle=True, num_workers=2)
+    workers = min(2, len(os.sched_getaffinity(0)))
+    loader = DataLoader(Photos(), batch_size=128, shuffle=True, num_workers=workers)
     for _ in range(EPOCHS):
         correct = 0
         for images, labels in loader:

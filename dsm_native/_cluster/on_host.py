@@ -6,6 +6,7 @@ from typing import Any, NoReturn
 
 from dsm_native._base import worker_defaults
 from dsm_native._store import attached
+from dsm_native._stored import stably_named
 from dsm_native.exceptions import UsageError
 
 # The members that create or open an object which other hosts would not see.
@@ -16,6 +17,7 @@ _OBJECTS = frozenset({
 })  # fmt: skip
 
 
+@stably_named
 class _WithoutObjects:
     """A host's cluster, for tasks, inspection and `isinstance`."""
 
@@ -60,5 +62,5 @@ class _WithoutObjects:
 
 def find_current() -> Any:
     """Return the result of `dsm.current()`."""
-    cluster, application = attached.current(), worker_defaults.get_application()
+    cluster, application = attached.require_own(), worker_defaults.get_application()
     return _WithoutObjects(cluster, application) if application else cluster

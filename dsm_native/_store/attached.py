@@ -79,7 +79,7 @@ def own() -> ClusterLike | None:
     return _own
 
 
-def current() -> ClusterLike:
+def require_own() -> ClusterLike:
     """Return the cluster of the node that runs the calling task.
 
     Raises:

@@ -295,7 +295,7 @@ def is_loaded(key: str) -> bool:
 
 
 def _require_copy(key: str) -> OwnedDescriptor:
-    if (file := _open_copy(attached.current(), key)) is None:
+    if (file := _open_copy(attached.require_own(), key)) is None:
         raise UsageError(
             "cannot open this host's copy of a value for the call: the worker's descriptors are "
             "not readable in /proc; run the worker and the host's cluster as the same user"

@@ -180,7 +180,9 @@ def use_state(pool: str, ended: Container[str]) -> Iterator[PoolState]:
             if (state := _states.get(pool)) is None:
                 state = PoolState()
                 retain(
-                    (PoolState, id(state)), state, partial(_check_lease, attached.current(), pool)
+                    (PoolState, id(state)),
+                    state,
+                    partial(_check_lease, attached.require_own(), pool),
                 )
                 _states[pool] = state
         yield state

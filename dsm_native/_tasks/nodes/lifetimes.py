@@ -150,12 +150,12 @@ def request_nodes(handle: Handle) -> None:
 def record_environment(directory: str, variables: Mapping[str, str]) -> None:
     """Set the directory and environment of the nodes that this node starts. Runs as a task."""
     os.chdir(directory)
-    note_command(attached.current()._handle, variables)
+    note_command(attached.require_own()._handle, variables)
 
 
 def leave_soon() -> None:
     """Make this node's process exit after its tasks finish, so that another replaces it."""
-    subtasks = attached.current()._subtasks
+    subtasks = attached.require_own()._subtasks
     assert subtasks is not None
     subtasks.leaving = True
 

@@ -39,7 +39,7 @@ class OnNode:
 
 def load_call(task_id: str) -> Loaded:
     """Unpickle a call as a task's argument. Its imports thus precede the task's timeout."""
-    ledger = open_ledger(attached.current()._handle)
+    ledger = open_ledger(attached.require_own()._handle)
     call = ledger.read_call(task_id)
     data, buffers = ledger.parts.read_body(*call.parts)
     function, args, kwargs = stored_names.loads(data, buffers=buffers)

@@ -42,7 +42,7 @@ class _Recorder:
 
     def __init__(self, handle: Handle) -> None:
         self._log, self._is_entered = _open_log(handle), False
-        self._is_deputy: bool = attached.current()._subtasks.is_deputy
+        self._is_deputy: bool = attached.require_own()._subtasks.is_deputy
         sigterm.record_in(self._log, _encode(process_self()))
 
     def install(self) -> None:

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from dsm_native._native.tasks.mailbox import CALL, PLAIN, SPLIT_CALL
-from dsm_native._store.attached import current
+from dsm_native._store.attached import require_own
 from dsm_native._tasks.scheduling.payloads import INLINE_BYTES, Encoded, Payloads
 from dsm_native._tasks.scheduling.reuse import map_argument
 from dsm_native._tasks.scheduling.spill import SpillFile
@@ -102,7 +102,7 @@ def _in_place(_key: bytes, view: memoryview) -> memoryview:
 def _decode_call(
     spill: Any, call: Any, call_codec: int, parts: list[Any], read_only: bool
 ) -> tuple[list[Any], dict[str, Any]]:
-    decode = _payloads_of(current()._handle, spill).decode
+    decode = _payloads_of(require_own()._handle, spill).decode
     own = _in_place if read_only else map_argument
     decoded = [
         (value if codec == PLAIN else decode(codec, value, own), positions)

@@ -262,7 +262,7 @@ def commit_result() -> bool:
     Returns:
         False if the task was interrupted or its sender has exited. After True, no timeout applies.
     """
-    subtasks: Subtasks = attached.current()._subtasks
+    subtasks: Subtasks = attached.require_own()._subtasks
     return subtasks.commit_result()
 
 
