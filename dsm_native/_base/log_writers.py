@@ -26,7 +26,7 @@ def write_line(handler: Any, text: Any, record: logging.LogRecord) -> None:
     else:
         writer: Any = object.__new__(kind)
         object.__setattr__(writer, "__dict__", vars(handler))  # a rotation replaces the stream
-        object.__setattr__(writer, "_dsm_line", (handler, record, text))
+        object.__setattr__(writer, "dsm_line", (handler, record, text))
         writer.handle(record)
 
 
@@ -42,12 +42,12 @@ def _can_emit_itself(handler: Any, text: Any, record: logging.LogRecord) -> bool
 
 
 def _filter(writer: Any, record: logging.LogRecord) -> Any:
-    handler, own, _ = writer._dsm_line
+    handler, own, _ = writer.dsm_line
     return record is own or handler.filter(record)
 
 
 def _format(writer: Any, record: logging.LogRecord) -> Any:
-    handler, own, text = writer._dsm_line
+    handler, own, text = writer.dsm_line
     return text if record is own and text is not None else handler.format(record)
 
 
@@ -58,11 +58,11 @@ def _derive_writer(kind: Any) -> Any:
         return None
     members = {
         "__module__": kind.__module__,
-        "__slots__": ("_dsm_line",),
+        "__slots__": ("dsm_line",),
         "__class__": property(lambda _: kind),
         "__del__": lambda _: None,  # the handler's own might close the file
-        "__eq__": lambda writer, other: writer is other or writer._dsm_line[0] == other,
-        "__hash__": lambda writer: hash(writer._dsm_line[0]),
+        "__eq__": lambda writer, other: writer is other or writer.dsm_line[0] == other,
+        "__hash__": lambda writer: hash(writer.dsm_line[0]),
         # As properties, these also precede the shared attributes.
         "filter": property(lambda writer: functools.partial(_filter, writer)),
         "format": property(lambda writer: functools.partial(_format, writer)),

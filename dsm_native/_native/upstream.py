@@ -59,6 +59,7 @@ SYMBOLS = {
     "enum:Enum._value2member_map_": "A read calls the enum to find a member.",
     "functools:_lru_cache_wrapper": "Storing a script's cached function does not publish it.",
     "typing:_cleanups": "A class in an annotation may keep the globals of a `HostsPool` alive.",
+    "xarray:Variable._data": "A fingerprint misses the values of an xarray object.",
     "zoneinfo:ZoneInfo._unpickle": "Time zones go through pickle.",
     "concurrent.futures.thread:_global_shutdown_lock": (
         "A fork that has waited for the import of thread pools reports an unlocked lock."

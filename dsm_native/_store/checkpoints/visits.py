@@ -17,16 +17,22 @@ from dsm_native._base.unit import F_OFD_SETLK, FINISHED, SAVERS, file_lock, is_l
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.lifetime import header
 from dsm_native._native.waiting import process_alive
-from dsm_native.exceptions import DSMError
+from dsm_native.exceptions import ClosedError, ClusterNotFoundError, DSMError
 
 
 def attach_reader(name: str) -> Handle:
     """Attach as a visitor that writes no data. A saved cluster stays saved."""
     handle = Handle.attach(name, VISITOR)
-    visits = header.count_visits(handle.descriptor)
-    if header.read(handle.descriptor, "saved_visits") == visits - 1:
-        header.write(handle.descriptor, "saved_visits", visits)
-    finish_writing(handle)  # not earlier, or another process could count this visit too
+    try:
+        visits = header.count_visits(handle.descriptor)
+        if header.read(handle.descriptor, "saved_visits") == visits - 1:
+            header.write(handle.descriptor, "saved_visits", visits)
+        finish_writing(handle)  # not earlier, or another process could count this visit too
+    except ClosedError:
+        handle.close()
+        raise ClusterNotFoundError(
+            f"cannot attach to cluster {name!r}: it has just ended"
+        ) from None
     return handle
 
 
