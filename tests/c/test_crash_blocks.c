@@ -2,15 +2,12 @@
  * intact, the FIFO must keep its capacity, and all other memory must return to the kernel. */
 #include <signal.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "../../csrc/mem/fifo.h"
 #include "../../csrc/os/os_block.h"
-#include "../../csrc/os/os_memory_file.h"
-#include "check_main.h"
 #include "crash_hook.h"
+#include "fifo_fixture.h"
 
 enum { BYTES = 1 << 20, CAPACITY = 2 };
 
@@ -23,26 +20,8 @@ typedef struct loan {
   dsm_os_block memory;
 } loan;
 
-static dsm_holder holder;
-static dsm_blocks table;
-static dsm_fifo fifo;
-
-static void create(void) {
-  CHECK(dsm_fifo_open(&fifo, dsm_os_memory_file_open(), -1, CAPACITY));
-  table =
-      (dsm_blocks){(void *)((uint8_t *)fifo.shared + DSM_FIFO_BLOCKS_TABLE), &holder, fifo.file};
-  fifo.blocks = &table;
-}
-
-static void destroy(void) {
-  dsm_fifo_close(&fifo);
-  close(fifo.file);
-}
-
 static uint64_t count_blocks_with_pages(void) {
-  struct stat status;
-  CHECK(fstat(fifo.file, &status) == 0);
-  return (uint64_t)status.st_blocks * 512 / BYTES;
+  return allocated_bytes() / BYTES;
 }
 
 static void put(uint8_t filling) {
@@ -111,7 +90,7 @@ static bool kill_child_at(unsigned point) {
 static void test_a_kill_loses_no_memory_and_no_other_item(void) {
   unsigned point = 1;
   for (bool is_killed = true; is_killed; point++) {
-    create();
+    create(CAPACITY);
     put(1);
     loan retained = get();
     is_killed = kill_child_at(point);
@@ -134,7 +113,7 @@ static void test_a_kill_loses_no_memory_and_no_other_item(void) {
 }
 
 static void test_the_blocks_of_a_killed_sender_survive_a_trim(void) {
-  create();
+  create(CAPACITY);
   if (fork() == 0) {
     memset(&holder, 0, sizeof holder);
     put(5);
@@ -147,7 +126,7 @@ static void test_the_blocks_of_a_killed_sender_survive_a_trim(void) {
 }
 
 static void test_a_detached_block_is_private_and_frees_its_pages(void) {
-  create();
+  create(CAPACITY);
   put(1);
   loan own = get();
   memset(own.memory.start, 2, BYTES);
@@ -164,7 +143,7 @@ static void test_a_detached_block_is_private_and_frees_its_pages(void) {
 
 static void test_a_block_is_reused_only_for_half_its_size_or_more(void) {
   bool is_new;
-  create();
+  create(CAPACITY);
   put(1);
   drain();
   CHECK(dsm_blocks_take(&table, BYTES / 2 - 1, &is_new) == 1 && is_new);

@@ -1,37 +1,13 @@
 /* Tests that a FIFO delivers each committed message once and intact, whatever is abandoned. */
 #include <signal.h>
-#include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "../../csrc/mem/fifo.h"
-#include "../../csrc/os/os_memory_file.h"
-#include "check_main.h"
+#include "fifo_fixture.h"
 
 enum { CHUNK_BYTES = 256 << 10, MESSAGE_WORDS = CHUNK_BYTES * 5 / 4 / 8 + 1 };
 
-static dsm_holder holder;
-static dsm_blocks table;
-static dsm_fifo fifo;
 static uint64_t message[MESSAGE_WORDS];
-
-static void create(uint64_t capacity) {
-  CHECK(dsm_fifo_open(&fifo, dsm_os_memory_file_open(), -1, capacity));
-  table =
-      (dsm_blocks){(void *)((uint8_t *)fifo.shared + DSM_FIFO_BLOCKS_TABLE), &holder, fifo.file};
-  fifo.blocks = &table;
-}
-
-static void destroy(void) {
-  dsm_fifo_close(&fifo);
-  close(fifo.file);
-}
-
-static uint64_t allocated_bytes(void) {
-  struct stat status;
-  CHECK(fstat(fifo.file, &status) == 0);
-  return (uint64_t)status.st_blocks * 512;
-}
 
 /* Transfers the message with this number, and leaves the end locked. */
 static void start(dsm_fifo_role end, uint64_t number) {
