@@ -26,6 +26,18 @@ LATE_HEARTBEAT = re.compile(
     r"(?:(?:|(?: |Traceback |The above |During handling |[\w.]*(?:Closed|Reset)Error).*)\n)*",
     re.M,
 )
+# Closing a local cluster stops its event loop while a `BatchedSend` of Dask still waits for its
+# interval. If that expires in the loop's last iteration, asyncio logs the unread timeout.
+LATE_TIMEOUT = (
+    "Future exception was never retrieved\n"
+    "future: <Future finished exception=TimeoutError('Timeout')>\n"
+    "TimeoutError: Timeout\n"
+)
+
+
+def remove_dask_noise(stderr: str) -> str:
+    """Remove the messages that Dask also logs, at times, at the end of a program without us."""
+    return LATE_HEARTBEAT.sub("", stderr.replace(LATE_TIMEOUT, ""))
 
 
 class Hosts:

@@ -17,7 +17,7 @@ import subprocess
 import sys
 
 import pytest
-from dask_hosts import LATE_HEARTBEAT
+from dask_hosts import remove_dask_noise
 from etcd_members import etcd
 from processes import ROOT, await_removal, environment
 
@@ -70,7 +70,7 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(page, name, tmp_path):
                 capture_output=True, text=True, timeout=100, check=False,
             )  # fmt: skip
         assert ran.returncode == 0, ran.stderr
-        logged = PROGRESS_BAR.sub("", LATE_HEARTBEAT.sub("", ran.stderr))
+        logged = PROGRESS_BAR.sub("", remove_dask_noise(ran.stderr))
         assert DEATH_REPORT.sub("", logged).strip() == ""
         output += ran.stdout
     assert output == "".join(blocks(page, "text"))

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from dask_hosts import remove_dask_noise
 from etcd_members import ETCD
 from processes import ROOT, environment
 from readme_programs import check_programs
@@ -179,7 +180,7 @@ def output_of(name: str, folder: Path) -> str:
     assert ran.returncode == 0, ran.stderr
     retried = dict.fromkeys(["one_copy", "first_screen", "bank", "heat"], "SIGKILL")
     expected = {**retried, "convert_files": "5000/5000"}.get(name)
-    assert expected in ran.stderr if expected else ran.stderr == "", ran.stderr
+    assert expected in ran.stderr if expected else not remove_dask_noise(ran.stderr), ran.stderr
     return ran.stdout
 
 

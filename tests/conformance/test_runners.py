@@ -17,6 +17,7 @@ import numpy as np
 import psutil
 import pytest
 import runner_calls as calls
+from dask_hosts import remove_dask_noise
 from processes import TIMEOUT_S, await_exit, await_removal, environment, eventually, fresh_name
 from runner_kinds import RUNNERS, find_runners, open_runner
 
@@ -325,7 +326,7 @@ def test_script_shares_its_globals_and_receives_the_output(runner, name, tmp_pat
     variables["PYTHONPATH"] += os.pathsep + os.path.dirname(__file__)
     words = [sys.executable, script, runner, name]
     ended = subprocess.run(words, env=variables, capture_output=True, text=True, timeout=100)
-    assert (ended.stderr, ended.stdout, ended.returncode) == (
+    assert (remove_dask_noise(ended.stderr), ended.stdout, ended.returncode) == (
         "warning 3\n",
         "scaling 3\nprogram\n",
         0,

@@ -16,7 +16,7 @@ import sys
 
 import history
 import pytest
-from dask_hosts import LATE_HEARTBEAT
+from dask_hosts import remove_dask_noise
 from etcd_members import ETCD, etcd
 from processes import ROOT, await_removal, environment
 from upgrade_steps import STEPS
@@ -95,7 +95,7 @@ def run_python(folder, *arguments):
         env=environment(PYTEST_ADDOPTS="-p no:dsm_native -p dsm_native_pytest"),
     )  # fmt: skip
     assert result.returncode == 0, (arguments, result.stdout, result.stderr)
-    result.stderr = LATE_HEARTBEAT.sub("", result.stderr)
+    result.stderr = remove_dask_noise(result.stderr)
     return result
 
 
