@@ -45,6 +45,7 @@ _CREDENTIALS = struct.Struct("4xI4x")  # the user
 _servers: set[LogServer] = set()
 _handling_since: dict[int, float] = {}  # by thread
 _forking = PerProcess(lambda: threading.RLock())
+starting = PerProcess(lambda: threading.RLock())  # held while a server or its thread is created
 _sending = PerProcess(lambda: threading.RLock())
 _connections: dict[str, socket.socket] = {}  # in a worker: the idle one, by its address
 
@@ -107,10 +108,13 @@ class LogServer:
 
     def start(self) -> None:
         """Start the thread that runs the handlers, unless it runs already."""
-        if self._thread is None:
-            thread = threading.Thread(target=self._serve, name="dsm-logs", daemon=True)
-            threads.start_in_new_context(thread.start)
-            self._thread = thread
+        if self._thread is not None:
+            return
+        with starting.get():
+            if self._thread is None and not self._is_closing:
+                thread = threading.Thread(target=self._serve, name="dsm-logs", daemon=True)
+                threads.start_in_new_context(thread.start)
+                self._thread = thread
 
     def await_records(self, has_limit: bool = True) -> None:
         """Wait until the records that workers have sent so far are handled."""

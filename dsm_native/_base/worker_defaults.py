@@ -82,9 +82,9 @@ class Defaults:
         """Return what a worker needs now. Its log records wait until `serve` is called."""
         if (settings := describe_logging(for_forks, is_replacement)) is None:
             return self._get_seeds(), NO_LOGS, ""
-        server = self.server = self.server or _load_logs().log_channel.LogServer(
-            _load_logs().deliver
-        )
+        logs = _load_logs()
+        with logs.log_channel.starting.get():
+            server = self.server = self.server or logs.log_channel.LogServer(logs.deliver)
         return self._get_seeds(), (server.address, settings), ""
 
     def describe_for_nodes(self) -> Description:

@@ -154,3 +154,28 @@ def test_thread_submits_while_another_stores_instances_of_new_classes(name):
     """
     ran = run(script, name)
     assert (ran.stdout, ran.stderr) == ("300\n", "")
+
+
+def test_threads_that_submit_their_first_tasks_at_once_share_one_thread_for_logs():
+    script = """if True:
+        import logging, sys, threading
+        from dsm_native._base import log_channel, worker_defaults
+
+        def submit(defaults, barrier):
+            barrier.wait()
+            addresses.add(defaults.describe_for_nodes()[1][0])
+
+        logging.basicConfig()
+        sys.setswitchinterval(1e-6)
+        for _ in range(30):
+            addresses, arguments = set(), (worker_defaults.Defaults(), threading.Barrier(4))
+            threads = [threading.Thread(target=submit, args=arguments) for _ in range(4)]
+            for step in threading.Thread.start, threading.Thread.join:
+                list(map(step, threads))
+            serving = [one for one in threading.enumerate() if one.name == "dsm-logs"]
+            assert (len(addresses), len(log_channel._servers), len(serving)) == (1, 1, 1)
+            arguments[0].close()
+            serving[0].join()
+    """
+    ran = run(script)
+    assert (ran.stderr, ran.returncode) == ("", 0)
