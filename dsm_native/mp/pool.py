@@ -81,7 +81,7 @@ class _TaskQueue:
             raise ValueError("Pool not running")
 
     def qsize(self) -> int:
-        return self._queue.count_waiting_jobs()
+        return self._queue.sender.count_waiting_jobs()
 
     def empty(self) -> bool:
         return not self.qsize()
@@ -220,7 +220,7 @@ class Pool(standard.Pool, Diagnosis):
                 return job.get()
             except Exception as error:
                 if not job.ready():  # `progress` has raised it
-                    self._supervisor.queue.cancel(job, error)
+                    self._supervisor.queue.sender.cancel(job, error)
                 raise
 
     def _submit_stream(

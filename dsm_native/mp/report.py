@@ -130,12 +130,13 @@ def measure_pool(
         loading += seconds["loading"]
         times = {name: seconds[name] for name in _BAR_SYMBOLS}
         workers.append(WorkerReport(pid, gauge.calls, **times, cpu=gauge.cpu_seconds))
-    if queue.slowest is not None:
-        function, first, count = queue.slowest
+    totals = queue.totals
+    if totals.slowest is not None:
+        function, first, count = totals.slowest
         items = None if first < 0 else range(first, first + count)
-        slowest = ChunkReport(function, items, queue.slowest_ns / 1e9)
-    counts = sum(worker.calls for worker in workers), queue.chunks, deaths, queue.retried
-    sizes = queue.bytes_sent + parcel_bytes, queue.bytes_received
+        slowest = ChunkReport(function, items, totals.slowest_ns / 1e9)
+    counts = sum(worker.calls for worker in workers), totals.chunks, deaths, totals.retried
+    sizes = totals.bytes_sent + parcel_bytes, totals.bytes_received
     running = sum(worker.running for worker in workers)
-    dominates = loading > max(running, _LOADING_SECONDS_MIN * max(queue.chunks, 50))
+    dominates = loading > max(running, _LOADING_SECONDS_MIN * max(totals.chunks, 50))
     return PoolReport(*counts, *sizes, slowest, tuple(workers), threads, dominates)

@@ -46,7 +46,8 @@ def collect_stacks(queue: OwnerEnd, pids: dict[int, int]) -> str:
     requests, texts = [], []
     for index, pid in pids.items():
         gauge = WorkerGauge(queue, index)
-        call, single = queue.find_call(index), queue.find_single_call(index)
+        call = queue.supervision.find_call(index)
+        single = queue.supervision.find_single_call(index)
         phase, seconds, _ = gauge.read_phase()
         title = f"worker {pid}: {describe_activity(gauge, call)}"
         if call and phase == "running" and call[2] > 1:

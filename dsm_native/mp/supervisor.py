@@ -82,9 +82,16 @@ class Supervisor:
         self._calls, *self._results = (Descriptor(open_memory_file()) for _ in range(1 + files))
         spools = [Spool(file.fileno(), start) for file, start in map(self._locate, range(count))]
         self.queue = OwnerEnd(
-            self._calls.fileno(), count, slots, spools, program.errors, program.retries
+            self._calls.fileno(),
+            count,
+            slots,
+            spools,
+            program.errors,
+            program.retries,
+            packer.dump_refused,
+            green(),
         )
-        self.queue.has_greenlets, self.queue.dump_refused = green(), packer.dump_refused
+        self._supervision = self.queue.supervision
         self._wakeup_reader, self._wakeup_writer = map(
             Descriptor, os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         )
@@ -118,7 +125,11 @@ class Supervisor:
                 self._start_threads()
 
     def _start_threads(self) -> None:
-        roles = {"watcher": self._watch, "collector": self._collect, "feeder": self.queue.feed}
+        roles = {
+            "watcher": self._watch,
+            "collector": self._collect,
+            "feeder": self.queue.sender.feed,
+        }
         for role, target in roles.items():
             thread = threading.Thread(target=target, name=f"dsm-pool-{role}", daemon=True)
             thread.start()
@@ -132,7 +143,7 @@ class Supervisor:
             args = self._calls, (self._count, self._slots, place.index), *self._locate(place.index)
             target = self._program.run
             is_background = threading.current_thread() in self.threads
-            if self.queue.has_greenlets and is_background:
+            if self.queue.receiver.has_greenlets and is_background:
                 target = self._program.run_without_inherited_greenlets
             process = self._create_process(target=target, args=args)
             place.earlier_start_seconds = place.gauge.read_seconds()["starting"]
@@ -180,7 +191,7 @@ class Supervisor:
     # ---- the end ---------------------------------------------------------------------------------
 
     def _collect(self) -> None:
-        self.queue.collect()
+        self.queue.receiver.collect()
         self._suspend_if_forked()
         if not self._is_stopped:  # a finalizer may be joining this thread while it holds the lock
             self._stop()
@@ -213,8 +224,8 @@ class Supervisor:
         for place in self.places:
             if (process := place.process) is None:
                 continue
-            is_busy = self.queue.jobs and self.queue.is_busy(place.index)
-            if self.queue.is_ready(place.index) and not is_busy:
+            is_busy = self.queue.jobs and self._supervision.is_busy(place.index)
+            if self._supervision.is_ready(place.index) and not is_busy:
                 idle.append(process)
             else:
                 process.terminate()
@@ -230,7 +241,7 @@ class Supervisor:
         if os.getpid() != self._pid:
             return
         if threading.current_thread() not in self.threads:
-            self.queue.release_roles()
+            self.queue.receiver.release_roles()
         elif not self._is_stopped:
             raise RuntimeError("cannot join a pool in one of its own callbacks or iterators")
         self._is_joining = True
@@ -298,7 +309,7 @@ class Supervisor:
         seconds = min(POLL_SECONDS, self._program.task_timeout or POLL_SECONDS)
         for place in self.places if self._program.task_timeout else ():
             if place.process is not None and place.kill_time is None:
-                left = self.queue.expire(place.index, self._program.task_timeout)
+                left = self._supervision.expire(place.index, self._program.task_timeout)
                 seconds = min(seconds, left)
                 if left == 0:
                     version = place.gauge.stacks.request(place.pid, then_die=True)
@@ -315,7 +326,9 @@ class Supervisor:
         unready = [
             place
             for place in self.places
-            if place.process and self._is_unplanned(place) and not self.queue.is_ready(place.index)
+            if place.process
+            and self._is_unplanned(place)
+            and not self._supervision.is_ready(place.index)
         ]
         if self._is_stopped:
             for place in unready:
@@ -336,7 +349,7 @@ class Supervisor:
         return any(losses) if self._longest_start else all(losses)
 
     def _keeps_failing(self, place: Place) -> bool:
-        return place.has_given_up and not self.queue.is_ready(place.index)
+        return place.has_given_up and not self._supervision.is_ready(place.index)
 
     def _reap(self, place: Place) -> None:
         process = place.process
@@ -350,16 +363,16 @@ class Supervisor:
             return
         self.processes.remove(process)
         has_retired = place.gauge.read_phase()[0] == "absent"
-        is_isolated = self.queue.catch_up(place.index)
-        call = self.queue.find_call(place.index)
+        is_isolated = self._supervision.catch_up(place.index)
+        call = self._supervision.find_call(place.index)
         timeout = self._program.task_timeout if place.kill_time else 0
         death = Death(place.pid, process.exitcode, place.gauge, call, is_isolated, timeout)
         place.gauge.record_exit()
         error = None if has_retired else self._handle_death(place, death)
-        if not self.queue.is_ready(place.index):
+        if not self._supervision.is_ready(place.index):
             self._handle_failed_start(place, death.pid, death.ending, death.code)
             return
-        self.queue.recover(place.index, pickle.dumps(error))
+        self._supervision.recover(place.index, pickle.dumps(error))
         start_seconds = place.gauge.read_seconds()["starting"] - place.earlier_start_seconds
         self._longest_start = max(self._longest_start, start_seconds)
         place.restarts, place.has_given_up, place.start_time = None, False, 0.0
@@ -370,21 +383,21 @@ class Supervisor:
         if death.call is None and death.is_interrupted:  # the user knows, and no work is lost
             self._deaths.count += 1
             return None
-        if not self.queue.is_ready(place.index):
+        if not self._supervision.is_ready(place.index):
             self._deaths.add(f"{death}{death.stack}")
             return None
         is_retried, obstacle = False, "Ctrl-C prevents a retry" if death.is_interrupted else ""
         if death.has_quit and not obstacle:
             obstacle = "the call ended its worker, as with sys.exit, which prevents a retry"
         try:
-            is_retried = not obstacle and self.queue.prepare_retry(place.index)
+            is_retried = not obstacle and self._supervision.prepare_retry(place.index)
         except BaseException as error:
             obstacle = f"pickling it for a retry raised {error!r:.500}"
         sequel = death.describe_sequel(is_retried)
         self._deaths.add(f"{death}. {sequel}.{death.stack * is_retried}", is_retried)
         if is_retried or death.call is None:
             return None
-        self.queue.forbid_retry(place.index)
+        self._supervision.forbid_retry(place.index)
         return _create_error(death.create_error, self._program, obstacle, summary=str(death))
 
     def _handle_failed_start(self, place: Place, pid: int, ending: str, code: int | None) -> None:

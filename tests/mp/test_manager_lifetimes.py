@@ -445,11 +445,11 @@ def test_call_holds_its_arguments_also_if_the_caller_changes_them(manager):
     number = arguments[0]._number
     pool = mp.get_context("spawn").Pool(1)  # its worker inherits nothing
     with pool:
-        queue = pool._supervisor.queue
+        totals = pool._supervisor.queue.totals
         pool.apply_async(start.wait)
-        eventually(lambda: queue.bytes_sent, "the first call is sent")
-        sent, result = queue.bytes_sent, pool.apply_async(list, arguments)
-        eventually(lambda: queue.bytes_sent > sent, "the second call is sent")
+        eventually(lambda: totals.bytes_sent, "the first call is sent")
+        sent, result = totals.bytes_sent, pool.apply_async(list, arguments)
+        eventually(lambda: totals.bytes_sent > sent, "the second call is sent")
         arguments.clear()
         start.set()
         assert result.get(TIMEOUT_S) == [1]

@@ -49,7 +49,7 @@ def test_random_kills_lose_and_corrupt_no_result():
         while time.monotonic() < deadline or len(kills) < 10:
             time.sleep(dice.random() * 0.01)
             place = dice.choice(pool._supervisor.places)
-            if (process := place.process) and pool._supervisor.queue.is_ready(place.index):
+            if (process := place.process) and pool._supervisor._supervision.is_ready(place.index):
                 kills.append(process.kill())
 
     with FORK.Pool(3, retries=1000) as pool:

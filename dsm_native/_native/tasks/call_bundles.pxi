@@ -36,65 +36,57 @@ cdef bint claim_chunk(dsm_atomic_u64 *cursor, uint64_t serial, uint64_t started)
     return dsm_cas_acq_rel_u64(cursor, &expected, expected + 1)
 
 
-cdef int cut_bundle(OwnerEnd owner, PendingCall call) except -1:
-    # The caller is in the critical section.
+cdef int cut_bundle(CallTable calls, PendingCall call, list cut_chunks) except -1:
+    # Appends the chunks that have not started, last first. The caller is in the critical section.
     cdef Py_ssize_t chunk, started = 1, size = call.job._chunksize
     cdef PendingCall rest
     cdef tuple request = call.request, items = request[2]
     if call.serial:
-        started = dsm_exchange_acq_rel_u64(&owner.cursors[call.slot], 0) & BUNDLE_CHUNKS_MAX
+        started = dsm_exchange_acq_rel_u64(&calls.cursors[call.slot], 0) & BUNDLE_CHUNKS_MAX
     call.is_uncut = False
     for chunk in range(call.further_chunks, started - 1, -1):
         rest = PendingCall.__new__(PendingCall)
         rest.job, rest.function, rest.index = call.job, call.function, call.index + chunk
         rest.request = request[0], request[1], items[chunk * size:(chunk + 1) * size], None
         rest.first_item, rest.item_count = call.first_item + chunk * size, len(rest.request[2])
-        owner.cut_chunks.append(rest)
+        cut_chunks.append(rest)
     call.further_chunks, call.item_count = started - 1, min(call.item_count, started * size)
     return 0
 
 
-cdef int cut_bundles(OwnerEnd owner, Job job) except -1:
-    cdef PendingCall call
-    cdef list bundles = []
-    with cython.critical_section(owner):
-        job.bundle_size = 1
-        for call in [*owner.calls, owner.unencoded]:
-            if call is not None and call.job is job and call.is_uncut:
-                bundles.append((call.index, call))
-        for _, call in sorted(bundles, reverse=True):
-            if call.is_uncut and (call is owner.unencoded or call is owner.calls[call.slot]):
-                cut_bundle(owner, call)
-    return owner.send(False)
+@cython.final
+@cython.internal
+cdef class MapTimes:
+    """The time that the previous map of each function took."""
 
+    cdef CallTable calls
+    cdef dict by_name  # the total and the running nanoseconds per item
 
-cdef uint64_t sum_running_times(OwnerEnd owner) noexcept:
-    cdef uint64_t total = 0
-    cdef uint32_t worker
-    for worker in range(owner.queue.workers):
-        total += owner.gauges[worker].spent_ns[<int>RUNNING]
-    return total
+    def __init__(self, CallTable calls):
+        self.calls, self.by_name = calls, {}
 
+    cdef uint64_t sum_running_times(self) noexcept:
+        cdef uint64_t total = 0
+        cdef uint32_t worker
+        for worker in range(self.calls.queue.workers):
+            total += self.calls.gauges[worker].spent_ns[<int>RUNNING]
+        return total
 
-cdef bint run_with_bundles(OwnerEnd owner, MapJob job, Py_ssize_t bundle_size) except -1:
-    # Submits the job and waits for its outcome. Returns False if the queue is closed.
-    cdef uint64_t start_ns = dsm_os_monotonic_ns(), ran_ns = sum_running_times(owner)
-    cdef Py_ssize_t length = len(job._value)
-    name = name_function(job.function)
-    cdef double item_ns = INFINITY, run_ns = INFINITY
-    times = owner.item_times.get(name)
-    if times is not None:
-        item_ns, run_ns = times
-    if item_ns * job._chunksize < QUICK_CHUNK_NS and run_ns * job._chunksize < QUICK_RUN_NS:
-        job.bundle_size = 1 if owner.retries else min(bundle_size, <Py_ssize_t>BUNDLE_CHUNKS_MAX)
-    if not owner.submit(job):
-        return False
-    if job.bundle_size > 1 and not owner.wait(job, (2 * item_ns * length + CUT_DELAY_NS) * 1e-9):
-        cut_bundles(owner, job)
-    if not job.is_complete:
-        owner.wait(job, None)
-    if len(owner.item_times) > TIMED_FUNCTIONS_MAX:
-        owner.item_times.clear()
-    owner.item_times[name] = (<double>(dsm_os_monotonic_ns() - start_ns) / length,
-                              <double>(sum_running_times(owner) - ran_ns) / length)
-    return True
+    cdef double expect_quick_item(self, object name, Py_ssize_t chunksize) except -1:
+        # Returns the nanoseconds per item, or infinity unless such a chunk is known to be quick.
+        cdef double item_ns = INFINITY, run_ns = INFINITY
+        times = self.by_name.get(name)
+        if times is not None:
+            item_ns, run_ns = times
+        if item_ns * chunksize < QUICK_CHUNK_NS and run_ns * chunksize < QUICK_RUN_NS:
+            return item_ns
+        return INFINITY
+
+    cdef int record(self, object name, Py_ssize_t length, uint64_t start_ns,
+                    uint64_t ran_ns) except -1:
+        # Takes the clock and the sum of the running times from the start of the map.
+        if len(self.by_name) > TIMED_FUNCTIONS_MAX:
+            self.by_name.clear()
+        self.by_name[name] = (<double>(dsm_os_monotonic_ns() - start_ns) / length,
+                              <double>(self.sum_running_times() - ran_ns) / length)
+        return 0

@@ -77,8 +77,8 @@ cdef class WorkerGauge:
     cdef Gauge *gauge
     cdef readonly object stacks  # valid only while this object exists
 
-    def __init__(self, QueueEnd end not None, uint32_t worker):
-        self.end, self.gauge = end, &end.gauges[worker]
+    def __init__(self, OwnerEnd owner not None, uint32_t worker):
+        self.end, self.gauge = owner.calls, &owner.calls.gauges[worker]
         self.stacks = open_stack_report(self.gauge)
 
     def record_start(self):

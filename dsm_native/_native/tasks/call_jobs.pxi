@@ -1,7 +1,7 @@
 # Jobs: the requests of a pool's user. A job is a source of calls and a sink for their outcomes.
 #
 # Only the sending thread calls `next_call`, and only the receiving thread calls `accept` and
-# `complete` (call_owner.pxi).
+# `complete` (call_sender.pxi, call_receiver.pxi).
 
 # Iterating over these runs no code of the program and never blocks, so any thread may do it.
 cdef frozenset PLAIN_ITERABLES = frozenset([
@@ -19,6 +19,7 @@ cdef class Job:
     """The state that all kinds of job have."""
 
     cdef OwnerEnd owner
+    cdef CallTable calls          # of the owner, for its critical section
     cdef readonly object _job     # the key in `owner.jobs`
     cdef readonly object _pool    # stays alive until the job is complete
     cdef object defaults          # of the pool, with the server for its log records
@@ -94,10 +95,11 @@ cdef class Job:
     cdef bint await_outcome(self, object timeout) except -1:
         # Returns whether the job has an outcome. It reports the progress meanwhile.
         if self.advance is None:
-            return self.owner.wait(self, timeout)
+            return self.owner.receiver.wait(self, timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
         while not self.has_outcome():
-            if not self.owner.wait(self, None if timeout is None else deadline - time.monotonic()):
+            remaining = None if timeout is None else deadline - time.monotonic()
+            if not self.owner.receiver.wait(self, remaining):
                 return False
             self.report_progress()
         return True
@@ -110,7 +112,7 @@ cdef class Job:
     cdef int report_progress(self) except -1:
         cdef Py_ssize_t steps
         if self.advance is not None and self.owner is not None:
-            with cython.critical_section(self.owner):
+            with cython.critical_section(self.calls):
                 steps, self.reported = self.finished - self.reported, self.finished
             if steps:
                 self.advance(steps)
@@ -156,7 +158,7 @@ cdef class CallJob(Job):
     def wait(self, timeout=None):
         """Wait until the call has completed, or for `timeout` seconds."""
         if not self.is_complete:
-            self.owner.wait(self, timeout)
+            self.owner.receiver.wait(self, timeout)
         if self.is_complete:
             self.await_records()
 
@@ -166,7 +168,7 @@ cdef class CallJob(Job):
             raise multiprocessing.TimeoutError
         self.report_progress()
         if self.claim is not None:
-            with cython.critical_section(self.owner):
+            with cython.critical_section(self.calls):
                 claim, self.claim = self.claim, None
             del claim
         self.await_records()
@@ -236,7 +238,7 @@ cdef class StreamJob(Job):
 
     @property
     def _index(self):
-        with cython.critical_section(self.owner):
+        with cython.critical_section(self.calls):
             self.contiguous = max(self.contiguous, self.position)
             while self.contiguous in self.outcomes:
                 self.contiguous += 1
@@ -248,8 +250,8 @@ cdef class StreamJob(Job):
 
     def _abandon(self):
         # Ends the input of a bounded stream whose reader has left it halfway.
-        if self.bound and self.position and self.owner.is_original[0]:
-            with cython.critical_section(self.owner):
+        if self.bound and self.position and self.calls.is_original[0]:
+            with cython.critical_section(self.calls):
                 self.is_abandoned = True
                 self.wake_feeder()
 
@@ -257,20 +259,20 @@ cdef class StreamJob(Job):
         return None if self.is_abandoned else Job.next_call(self)
 
     cdef int wake_feeder(self) except -1:
-        if self.feeder_lock is not None and self.owner.can_feed(self):
+        if self.feeder_lock is not None and self.owner.streams.can_feed(self):
             lock, self.feeder_lock = self.feeder_lock, None
             lock.release()
         return 0
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         outcome, self.claim = (success, value, self.claim), None
-        with cython.critical_section(self.owner):
+        with cython.critical_section(self.calls):
             self.outcomes[index if self.is_ordered else self.stored] = outcome
             self.stored += 1
         return 0
 
     cdef bint has_outcome(self) except -1:
-        with cython.critical_section(self.owner):
+        with cython.critical_section(self.calls):
             return self.is_complete or self.position in self.outcomes
 
     cdef bint is_awaited(self, Py_ssize_t index) except -1:
@@ -282,7 +284,7 @@ cdef class StreamJob(Job):
     cdef object read(self, timeout):
         while True:
             self.report_progress()
-            with cython.critical_section(self.owner):
+            with cython.critical_section(self.calls):
                 outcome = self.outcomes.pop(self.position, None)
                 if outcome is not None:
                     self.position += 1
@@ -297,7 +299,7 @@ cdef class StreamJob(Job):
         success, value, _ = <tuple>outcome
         if success:
             return value
-        raise self.owner.errors.for_iterator(value)
+        raise self.owner.job_table.errors.for_iterator(value)
 
     def __iter__(self):
         return self
@@ -337,7 +339,7 @@ cdef class RelayJob(Job):
         except StopIteration:
             pass
         except BaseException as error:
-            self.owner.errors.report_callback(error)
+            self.owner.job_table.errors.report_callback(error)
         return None
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
