@@ -23,10 +23,9 @@ from typing import Any
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_seconds
 from dsm_native._etcd.access import AccessDeniedError
-from dsm_native._etcd.gateway import Gateway, GoneError, seconds_left
+from dsm_native._etcd.gateway import Gateway, GoneError, LeaseExistsError, seconds_left
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration
-from dsm_native.exceptions import LimitError
 
 EPOCH = 1_735_689_600  # the start of 2025
 DEADLINE_BITS, RANDOM_BITS, CHECKSUM_BITS = 30, 9, 24
@@ -72,9 +71,8 @@ def grant_lease(gateway: Gateway, etcd_key: str, ttl: Duration, deadline: float)
             gateway.read(
                 "/v3/lease/grant", {"TTL": str(seconds), "ID": lease}, seconds_left(deadline)
             )
-        except LimitError as error:
-            if "already exists" not in str(error):
-                raise
+        except LeaseExistsError:
+            pass
         else:
             # The estimate may be stale or from the local clock. The reply has the real time.
             if 0 < expires - seconds - read_clock(gateway) <= 3:

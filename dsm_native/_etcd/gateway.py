@@ -89,6 +89,14 @@ class GoneError(DSMError):
     """The lease has expired or was revoked."""
 
 
+class LeaseExistsError(LimitError):
+    """A lease with the requested id has already been granted."""
+
+
+class AuthenticationOffError(LimitError):
+    """etcd issues no token, because its authentication is not enabled."""
+
+
 class QuotaExceededError(OutcomeUnknownError, StoreFullError):
     """etcd's database is full. etcd applies the writes that cross its quota and then fails them."""
 
@@ -254,10 +262,8 @@ class Gateway:
         except LostError as error:
             error.sent = False  # the caller's own request was not sent
             raise
-        except LimitError as error:
-            if "authentication is not enabled" in str(error):
-                return ""
-            raise
+        except AuthenticationOffError:
+            return ""
 
     def _connect(self, member: str, seconds: float) -> http.client.HTTPConnection:
         if not self._access.tls:
@@ -410,6 +416,10 @@ class Gateway:
             raise CompactedError(text)
         if code == NOT_FOUND and "lease" in text:
             raise GoneError(text)
+        if "lease already exists" in text:
+            raise LeaseExistsError(f"{refusal}. {UNCHANGED}")
+        if "authentication is not enabled" in text:
+            raise AuthenticationOffError(f"{refusal}. {UNCHANGED}")
         if code == EXHAUSTED and "space" in text:
             raise StoreFullError(
                 f"etcd's database is full ({text}); compact and defragment it, or raise "

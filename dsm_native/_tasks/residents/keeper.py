@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 from collections import deque
 from concurrent import futures
 from functools import partial
@@ -30,6 +31,7 @@ from typing import Any
 
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.exit_status import describe_exit
 from dsm_native._base.unit import SIGNAL_SPREAD_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.values import stored_names
@@ -281,7 +283,7 @@ class Keeper:
         """Return whether the task has lost its worker to a stop, and is queued again."""
         if not isinstance(error, WorkerLostError):
             return False
-        if "SIGTERM" in str(error):
+        if error.ending == describe_exit(-signal.SIGTERM):
             time.sleep(SIGNAL_SPREAD_S)
         return self._ledger.excuse(task_id)
 
