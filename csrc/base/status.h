@@ -32,7 +32,7 @@
   X(TORN, "TornWriteError", "a writer was killed while changing tiles that have no undo image")    \
   X(CORRUPT, "CorruptError", "data in a segment is corrupt")                                       \
   X(NO_REPLICAS, "NoReplicasAvailableError", "no replica of the object is valid")                  \
-  X(LAYOUT, "CorruptError", "the segment has an incompatible layout version")                      \
+  X(LAYOUT, "LayoutError", "the segment has an incompatible layout version")                       \
   X(NOT_OWNER, "NotOwnerError", "the caller does not hold the resource that it tried to release")  \
   X(BROKEN, "BrokenBarrierError", "the barrier is broken")                                         \
   X(BEHIND, "ReplicaBehindError", "a replica of a replicated region is lagging")                   \

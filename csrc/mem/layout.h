@@ -130,8 +130,7 @@ typedef struct dsm_control_shm {
   dsm_os_semaphore_shm follower_semaphore, applier_semaphore; /* replica/wake.h */
   dsm_atomic_u64 next_user, next_group;   /* 0, or sealed: the requested ids (user.h) */
   dsm_atomic_u64 sync_heap_window;        /* 0, or sealed: free pages (sync/sync_heap.h) */
-  dsm_atomic_u64 previous_end;            /* sealed: `ends` when the cluster was last resumed */
-  dsm_atomic_u64 users;                   /* attachments since then that were not withdrawn */
+  uint64_t unused[2];
   dsm_atomic_u64 has_reserve;             /* nonzero: the arenas have a reserve (arena.h) */
   dsm_atomic_u64 dead_holders;            /* processes that died with locks (dead_holders.h) */
   dsm_atomic_u32 recent_dead_holders[32]; /* their latest pids, indexed by the low bits */

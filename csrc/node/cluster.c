@@ -143,7 +143,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   call->space->participant = participant;
   if (node >= 0) dsm_user_serve_request(call->space); /* a node switches before it runs a task */
   if (alone && dsm_spawner_due(call->space)) take_over_all_nodes(call);
-  if (node == DSM_CLIENT) dsm_lifetime_begin(cluster, alone);
+  if (node == DSM_CLIENT) dsm_lifetime_begin(cluster);
   return DSM_OK;
 }
 

@@ -144,7 +144,7 @@ void dsm_cluster_reveal(dsm_cluster *cluster) {
   dsm_control_shm *control = dsm_space_control(&cluster->space);
   dsm_store_release_u64((dsm_atomic_u64 *)(void *)&control->magic, DSM_CONTROL_MAGIC);
   DSM_CRASH_POINT("create.revealed");
-  dsm_lifetime_begin(cluster, true);
+  dsm_lifetime_begin(cluster);
 }
 
 static void configure(dsm_config_shm *config, const dsm_options *options) {

@@ -48,14 +48,8 @@ dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone) {
   return dsm_fail(call, DSM_RETRY, "the cluster is being created or removed", -1, -1, 0, 0);
 }
 
-void dsm_lifetime_begin(dsm_cluster *cluster, bool alone) {
+void dsm_lifetime_begin(dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
-  dsm_control_shm *control = dsm_space_control(space);
-  if (alone) {
-    dsm_store_release_u64(&control->previous_end, dsm_seal(ends_ms(space), ENDS_SALT));
-    dsm_store_release_u64(&control->users, 0);
-  }
-  dsm_fetch_add_relaxed_u64(&control->users, 1); /* the file lock orders it */
   if (ends_ms(space)) note_end(space, 0);
   dsm_os_file_lock(&space->control, DSM_FILE_LOCK_KEEPING, DSM_OS_SHARED);
   cluster->keeps = true;
@@ -103,21 +97,6 @@ static void disown(const dsm_space *space) {
   dsm_store_release_u32(&control->detached, DSM_DETACHED);
 }
 
-void dsm_lifetime_withdraw(const dsm_cluster *cluster) {
-  if (cluster->keeps)
-    dsm_fetch_add_relaxed_u64(&dsm_space_control(&cluster->space)->users, UINT64_MAX);
-}
-
-/* The end time that the last process to leave records. */
-static uint64_t next_end_ms(const dsm_space *space, uint64_t linger) {
-  dsm_control_shm *control = dsm_space_control(space);
-  bool ok;
-  uint64_t previous = dsm_unseal(dsm_load_acquire_u64(&control->previous_end), ENDS_SALT, &ok);
-  uint64_t restarted = now_ms() + linger;
-  bool unused = ok && previous && dsm_load_acquire_u64(&control->users) == 0;
-  return unused && previous < restarted ? previous : restarted;
-}
-
 void dsm_lifetime_leave(dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   if (!cluster->keeps) return;
@@ -127,11 +106,10 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
   bool ends = dsm_header_guard_detached(&cluster->guard, space) && linger < DSM_LINGER_SERVED;
   bool is_last = ends && dsm_cluster_running(cluster) && dsm_file_lock_as_last(&space->control);
   if (is_last) {
-    uint64_t next_end = next_end_ms(space, linger);
-    if (next_end <= now_ms() && !may_be_unsaved(space))
+    if (linger == 0 && !may_be_unsaved(space))
       end(cluster);
     else
-      note_end(space, next_end);
+      note_end(space, now_ms() + linger);
   }
   dsm_os_file_lock(&space->control, DSM_FILE_LOCK_KEEPING, DSM_OS_UNLOCKED);
 }

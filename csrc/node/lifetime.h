@@ -12,8 +12,6 @@
  *      the cluster becomes ownerless and stays alive for the processes that keep it
  *   I  if all processes are killed at once, none records an end time. The first to notice starts
  *      the linger time. Attaching clears the end time
- *   I  a process that leaves because its settings were refused withdraws first. If all processes
- *      since the cluster was resumed have withdrawn, the end time from before applies again
  *   I  the core cannot save, so it never ends an ownerless cluster that has a checkpoint schedule
  *      or may be held by its data. It only records the end time, and lifetime/rules.py
  *      decides. A cluster that may be held also outlives a killed owner
@@ -40,11 +38,9 @@ uint64_t dsm_lifetime_linger_ms(const dsm_space *space);
 /* Starts keeping the cluster alive. Returns DSM_RETRY while it is being created or removed. Sets
  * *alone if no other process keeps it alive. Other processes then wait until dsm_lifetime_begin. */
 dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone);
-void dsm_lifetime_begin(dsm_cluster *cluster, bool alone);
+void dsm_lifetime_begin(dsm_cluster *cluster);
 /* A client calls this periodically. If all processes are killed, it dates their end. */
 void dsm_lifetime_record_use(const dsm_cluster *cluster);
-/* Stops counting as a user. Call it at most once, before leaving, and never after a fork. */
-void dsm_lifetime_withdraw(const dsm_cluster *cluster);
 /* Stops keeping the cluster alive. The last process to leave ends the cluster. */
 void dsm_lifetime_leave(dsm_cluster *cluster);
 

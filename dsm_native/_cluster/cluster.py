@@ -37,7 +37,6 @@ from dsm_native._cluster.expiry import end_if_expired
 from dsm_native._cluster.maintenance import Maintenance
 from dsm_native._cluster.named import NamedObjects
 from dsm_native._cluster.on_host import find_current
-from dsm_native._cluster.refusals import Refusals
 from dsm_native._cluster.residents import awaiting_residents, leave_held_tasks, watch_held_tasks
 from dsm_native._cluster.saving import Saving
 from dsm_native._cluster.settings import ClusterSettings, default_node_count
@@ -266,7 +265,6 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         self._regions = {}
         self._caches = {}
         self._region_ttls = {}
-        self._refusals = Refusals(handle)
         self._dashboard: Dashboard | None = None
         self._subscriptions = WeakSet()
         unlinking.watch_in_children(handle)
@@ -402,7 +400,6 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
             handle.unlink()
         for subscription in list(self._subscriptions):
             subscription.close()
-        self._refusals.withdraw_if_fatal()
         try:
             close_values(handle)
             with self._save_lock.get():

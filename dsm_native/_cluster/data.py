@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from dsm_native._base.validation import OWN_REGIONS, check_level, check_region_name
@@ -138,8 +138,7 @@ class Data(ClusterState):
                 )
             region = self._regions[name] = self._open_expiring(name, ttl, max_bytes)
         elif region is None or any(given is not None for given in settings) or handle.closed:
-            with self._recording_refusal():
-                region = self._regions[name] = open_region(handle, name, *settings)
+            region = self._regions[name] = open_region(handle, name, *settings)
             if not isinstance(region, DirectRegion):
                 self._prepare_replicated(region)
         return region
@@ -150,26 +149,16 @@ class Data(ClusterState):
         from dsm_native._store.cache.settings import optional_seconds
 
         seconds, key = optional_seconds("ttl", ttl), (os.getpid(), name)
-        with self._recording_refusal():
-            if seconds is not None and self._region_ttls.get(key, seconds) != seconds:
-                raise UsageError(
-                    f"cannot open region {name!r} with ttl={seconds!r}: this process has opened it "
-                    f"with ttl={self._region_ttls[key]!r}; use one value, or pass ttl= to put"
-                )
-            settings = expiring_settings(self._handle, name, ttl, max_bytes)
+        if seconds is not None and self._region_ttls.get(key, seconds) != seconds:
+            raise UsageError(
+                f"cannot open region {name!r} with ttl={seconds!r}: this process has opened it "
+                f"with ttl={self._region_ttls[key]!r}; use one value, or pass ttl= to put"
+            )
+        settings = expiring_settings(self._handle, name, ttl, max_bytes)
         if seconds is not None:
             self._region_ttls[key] = seconds
         cache: Cache = self.cache(name, **settings)
         return cache
-
-    @contextlib.contextmanager
-    def _recording_refusal(self) -> Iterator[None]:
-        try:
-            yield
-        except UsageError as error:
-            self._refusals.record(error)
-            raise
-        self._refusals.forget()
 
     def _prepare_replicated(self, region: Region) -> None:
         from dsm_native._store.regions.replicated import ResolvingRegion
@@ -281,8 +270,7 @@ class Data(ClusterState):
         from dsm_native._store.cache.settings import CacheSettings
 
         settings = CacheSettings(*(given[field] for field in CacheSettings._fields))
-        with self._recording_refusal():
-            cache = self._caches[name] = open_cache(self._handle, name, settings)
+        cache = self._caches[name] = open_cache(self._handle, name, settings)
         if cache._writes_back:
             protect = cast("Any", cache)._protect_writes = cast("Any", self)._protect_writes
             protect()

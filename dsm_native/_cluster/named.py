@@ -32,16 +32,6 @@ if TYPE_CHECKING:
 class NamedObjects(ClusterState):
     """The methods of `Cluster` that open a synchronization primitive by name."""
 
-    def _agree(self, kind: str, name: str, **settings: tuple[Any, Any]) -> None:
-        """Refuse structural settings that differ, each given as (requested, existing)."""
-        from dsm_native._store.sync.locks import agree
-
-        try:
-            agree(kind, name, **settings)
-        except UsageError as error:
-            self._refusals.record(error)
-            raise
-
     def _retune(self, opened: SyncCore, setting: str, limit: int) -> None:
         from dsm_native._native.primitives.sync_limit import set_limit
 
@@ -65,10 +55,10 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If the name is invalid, or a setting differs from that of the existing lock.
         """
-        from dsm_native._store.sync.locks import Lock
+        from dsm_native._store.sync.locks import Lock, agree
 
         lock = Lock(self._handle, check_object_name(name), bool(reentrant))
-        self._agree("lock", name, reentrant=(reentrant, lock.reentrant))
+        agree("lock", name, reentrant=(reentrant, lock.reentrant))
         return lock
 
     def forget_dead_holders(self, after: Count | None) -> None:
@@ -114,10 +104,10 @@ class NamedObjects(ClusterState):
         return opened
 
     def _open_semaphore(self, name: str, permits: int, bounded: bool | None) -> Semaphore:
-        from dsm_native._store.sync.locks import Semaphore
+        from dsm_native._store.sync.locks import Semaphore, agree
 
         opened = Semaphore(self._handle, check_object_name(name), permits, bool(bounded))
-        self._agree("semaphore", name, bounded=(bounded, bool(opened._settings[1])))
+        agree("semaphore", name, bounded=(bounded, bool(opened._settings[1])))
         return opened
 
     def barrier(
@@ -143,12 +133,13 @@ class NamedObjects(ClusterState):
         """
         from dsm_native._native.primitives.rendezvous import PARTIES_MAX
         from dsm_native._store.sync.barriers import Barrier
+        from dsm_native._store.sync.locks import agree
 
         parties = check_count("parties", parties, 1, PARTIES_MAX)
         if action is not None and not callable(action):
             raise UsageError(f"action must be a callable or None, not {action!r}")
         opened = Barrier(self._handle, check_object_name(name), parties, action, timeout)
-        self._agree("barrier", name, parties=(parties, opened.parties))
+        agree("barrier", name, parties=(parties, opened.parties))
         return opened
 
     def event(self, name: str) -> Event:
@@ -240,6 +231,7 @@ class NamedObjects(ClusterState):
     ) -> Queue:
         """Unless it `retunes`, as for a pickled handle, `maxsize` applies only to a new queue."""
         from dsm_native._store.sync import queue_settings
+        from dsm_native._store.sync.locks import agree
         from dsm_native._store.sync.queues import Queue
 
         handle, name = self._handle, check_object_name(name)
@@ -247,7 +239,7 @@ class NamedObjects(ClusterState):
         acknowledges = stored[1] if acknowledge is None else bool(acknowledge)
         bound = maxsize if retunes else stored[0]
         opened: Queue = Queue(handle, name, bound, acknowledges, replicas or stored[2])
-        self._agree(
+        agree(
             "queue",
             name,
             acknowledge=(acknowledge, bool(opened.acknowledge)),
@@ -299,6 +291,7 @@ class NamedObjects(ClusterState):
                 from before the cluster was restarted from a checkpoint.
         """
         from dsm_native._store.sync import channels
+        from dsm_native._store.sync.locks import agree
 
         handle, replicas = self._handle, replication_factor
         history, ttl_ms = channels.parse_history(history), channels.parse_ttl(ttl)
@@ -307,7 +300,7 @@ class NamedObjects(ClusterState):
             replicas = check_count("replication_factor", replicas, 1, handle.replicas)
         after = None if after is None else check_count("after", after, 0, channels.POSITION_MAX)
         opened = channels.open_public_channel(handle, name, history, ttl_ms, bound, replicas)
-        self._agree("channel", name, replication_factor=(replicas, opened.replication_factor))
+        agree("channel", name, replication_factor=(replicas, opened.replication_factor))
         for setting, values in opened._retune(history, ttl_ms, bound).items():
             log_setting(handle.name, f"the {setting} of channel {name!r}", *values)
         if after is not None:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from dsm_native._native.weak_set import WeakSet
 
 if TYPE_CHECKING:
-    from dsm_native._cluster.refusals import Refusals
     from dsm_native._native.cluster.handle import Handle
     from dsm_native._store.cache.cache import Cache
     from dsm_native._store.health.subscription import Subscription
@@ -29,7 +28,6 @@ class ClusterState:
     _caches: dict[str, Cache]
     _closed_caches: tuple[str, ...] = ()  # closing has saved these, or reports why not
     _region_ttls: dict[tuple[int, str], float]  # the `ttl` that was passed, by pid and region
-    _refusals: Refusals
     _subscriptions: WeakSet[Subscription]
     _supervisor: Supervisor | None  # only in the owner
     _scheduler: Scheduler | None

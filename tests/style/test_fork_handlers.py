@@ -20,7 +20,6 @@ HANDLERS = {
         "_native/sqlite/connections.pyx",
         "_store/cache/maintenance.py",
         "_store/cache/maintenance.py",
-        "_cluster/refusals.py",
         "_managers/owned/holds.py",
         "_managers/owned/holds.py",
         "_tasks/scheduling/diverted.py",

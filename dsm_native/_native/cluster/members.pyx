@@ -61,7 +61,6 @@ cdef extern from * nogil:
 
 cdef extern from "node/lifetime.h" nogil:
     void dsm_lifetime_init(const dsm_space *space, uint64_t linger_ms) noexcept
-    void dsm_lifetime_withdraw(const dsm_cluster *cluster) noexcept
 
 
 cdef extern from "object/decay.h" nogil:
@@ -280,12 +279,6 @@ def set_linger(Handle handle not None, uint64_t milliseconds):
     """Store the linger time of an ownerless cluster. The caller must be keeping it alive."""
     handle_ready(handle)
     dsm_lifetime_init(handle.space, milliseconds)
-
-
-def withdraw(Handle handle not None):
-    """Stop counting as a user, so that closing the handle does not restart the linger time."""
-    if handle.cluster != NULL:
-        dsm_lifetime_withdraw(handle.cluster)
 
 
 def available_bytes():

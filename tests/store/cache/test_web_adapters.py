@@ -18,7 +18,6 @@ from processes import await_removal, eventually, run
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
-from dsm_native._cluster import refusals
 from dsm_native._cluster.adapters import LINGER_S, cache_name, cluster_name
 from dsm_native._native.lifetime.header import DETACHED
 from dsm_native._store.cache import batches
@@ -537,78 +536,19 @@ def test_a_refused_cache_setting_does_not_restart_the_linger_time(site):
         assert stale_segments._read(control, "ends") == end
 
 
-@pytest.fixture
-def deadline_unchanged(site, monkeypatch):
-    """Return a function that checks whether a lingering cluster has its original end time."""
-    monkeypatch.setattr(refusals, "STARTUP_S", 1000)
+def test_client_restarts_the_linger_time_although_a_refusal_ends_it(site):
+    def write_and_fail():
+        with dsm.open(site, linger=7200) as cluster:
+            cluster.region("logins")["ada"] = 1
+            cluster.cache("pages")
+
     with dsm.open(site, stripes=64, linger=3600) as cluster:
         cluster.cache("pages", store={}, write="back")
-        cluster.region("logins", ttl=10)
     control = stale_segments.control_of(site)
     end = stale_segments._read(control, "ends")
-    return lambda: stale_segments._read(control, "ends") == end
-
-
-def test_worker_with_a_refused_queue_leaves_the_linger_time(site, monkeypatch):
-    monkeypatch.setattr(refusals, "STARTUP_S", 1000)
-    with dsm.open(site, stripes=64, linger=3600) as cluster:
-        cluster.queue("jobs").put(1)
-    control = stale_segments.control_of(site)
-    end = stale_segments._read(control, "ends")
-    with pytest.raises(dsm.UsageError, match="acknowledge"), dsm.open(site) as cluster:
-        cluster.queue("jobs", acknowledge=True)
-    assert stale_segments._read(control, "ends") == end
-
-
-def test_overlapping_refused_workers_leave_the_linger_time(site, deadline_unchanged):
-    with pytest.raises(dsm.UsageError), dsm.open(site, linger=7200) as first:  # noqa: PT012
-        with pytest.raises(dsm.UsageError), dsm.attach(site) as second:
-            second.region("logins", max_bytes="1M")
-        first.cache("pages")
-    assert deadline_unchanged()
-
-
-@pytest.mark.parametrize("user", ["handles the error", "is another worker", "has run for long"])
-def test_a_real_user_restarts_the_linger_time_despite_a_refusal(
-    site, deadline_unchanged, monkeypatch, user
-):
-    with contextlib.suppress(dsm.UsageError), dsm.open(site, linger=7200) as cluster:
-        if user == "is another worker":
-            dsm.attach(site).close()
-        if user == "has run for long":
-            monkeypatch.setattr(refusals, "STARTUP_S", 0)
-        with contextlib.suppress(*[dsm.UsageError] * (user == "handles the error")):
-            cluster.cache("pages")
-    assert not deadline_unchanged()
-
-
-@pytest.mark.parametrize("start", ["import app", "with suppress(dsm.UsageError): import app"])
-def test_a_release_that_fails_to_start_leaves_the_linger_time(
-    site, deadline_unchanged, tmp_path, start
-):
-    (tmp_path / "app.py").write_text(
-        f"import dsm_native as dsm; dsm.open({site!r}, linger=7200).cache('pages')"
-    )
-    setup = "from contextlib import suppress; import dsm_native as dsm; import sys\n"
-    setup += "from dsm_native._cluster import refusals; refusals.STARTUP_S = 1000\n"
-    result = run(f"{setup}sys.path.append({str(tmp_path)!r})\n{start}")
-    assert ("UsageError" in result.stderr) if start == "import app" else (result.returncode == 0)
-    assert deadline_unchanged()
-    with dsm.open(site) as cluster:
-        assert cluster.stats()["linger_s"] == 7200
-
-
-def test_a_process_that_falls_back_to_another_region_restarts_the_linger_time(
-    site, deadline_unchanged
-):
-    cluster = dsm.open(site, linger=7200)
-    try:
-        cluster.cache("pages")
-    except dsm.UsageError:
-        cluster.region("fallback")["page"] = 1
-        cluster.close()
-    assert cluster.closed
-    assert not deadline_unchanged()
+    with pytest.raises(dsm.UsageError, match="write='back'"):
+        write_and_fail()
+    assert stale_segments._read(control, "ends") != end
 
 
 def test_adapters_refuse_a_cluster_of_another_layout(site):
