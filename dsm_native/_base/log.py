@@ -28,7 +28,7 @@ def warn(message: str, *arguments: object, once: object = None) -> None:
     with importing:
         import logging  # slow to import
 
-    with getattr(sys.modules.get(f"{__package__}.progress"), "hiding_bars", nullcontext)():
+    with getattr(sys.modules.get("dsm_native._base.progress"), "hiding_bars", nullcontext)():
         logging.getLogger("dsm_native").warning(message, *arguments, stacklevel=2)
 
 

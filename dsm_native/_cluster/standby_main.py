@@ -38,10 +38,11 @@ def main(
 ) -> None:
     """Wait for the owner to exit, then save."""
     wait_for_parent(int(owner), int(pidfd), int(file_lock))
-    import importlib
     import pickle
 
-    with importlib.import_module("dsm_native").attach(cluster_name) as cluster:
+    from dsm_native._cluster.cluster import attach
+
+    with attach(cluster_name) as cluster:
         os.close(int(file_lock))  # so that the cluster stops when this process leaves
         with open(int(settings), "rb") as file:
             # Closing saves the dirty entries, and raises if that fails.

@@ -81,6 +81,20 @@ PUBLIC_MAY_IMPORT = {
     "prometheus": ["_base", "_values", "_store"],
     "testing": [],
 }
+# Every layer may name these programs in a command line.
+PROGRAMS = {"dsm_native.node", "dsm_native.resident_main", "dsm_native._guard_actions"}
+# These files name a module that they may not import, to check whether the process has imported it.
+# Otherwise none of its objects can exist. A hook would import it, which slows the start.
+NAMED_ONLY = {
+    "validation.py": {"dsm_native._cluster.cluster"},
+    "anonymous.py": {"dsm_native._tasks.shipping.pickling"},
+    "call_queue.pyx": {"dsm_native._values.arrays.shared_views"},
+    "reducers.py": {"dsm_native._values.arrays.shared_views"},
+    "worker.py": {"dsm_native._values.arrays.shared_views"},
+    "entries.pyx": {"dsm_native._values.arrays.sent_copies"},
+    "messages.pyx": {"dsm_native._values.arrays.sent_copies"},
+    "record_objects.pxi": {"dsm_native._values.arrays.sent_copies"},
+}
 
 
 def includes(path):
@@ -158,6 +172,47 @@ def list_upward_imports(module, source):
     return [other for other in imported(ast.walk(ast.parse(source))) if rank(other) > rank(module)]
 
 
+def test_modules_in_strings_obey_the_layers_or_are_listed():
+    named = {}
+    for path in [*found("dsm_native/**/*.py"), *bindings()]:
+        module = module_of(path.with_suffix(".py"))
+        for other in list_modules_in_strings(text(path)) - PROGRAMS:
+            if rank(other) > rank(module) or not is_within_own_layers(module, other):
+                named.setdefault(path.name, set()).add(other)
+    assert named == NAMED_ONLY
+
+
+@pytest.mark.parametrize(
+    ("source", "modules"),
+    [
+        ('sys.modules.get("dsm_native._cluster.cluster")', {"dsm_native._cluster.cluster"}),
+        ("is_function(names, b'dsm_native._store')", {"dsm_native._store"}),
+        ('name.startswith("dsm_native.scale.")', {"dsm_native.scale"}),
+        ('import_module("dsm_native")', {"dsm_native"}),
+        ('getLogger("dsm_native"), "dsm_native.HashRing", "dsm_native.id"', set()),
+    ],
+)
+def test_each_form_of_a_module_in_a_string_is_found(source, modules):
+    assert list_modules_in_strings(source) == modules
+
+
+def test_string_that_names_a_missing_module_is_refused():
+    with pytest.raises(AssertionError, match="does not exist"):
+        list_modules_in_strings('sys.modules.get("dsm_native._base.moved")')
+
+
+def list_modules_in_strings(source):
+    """A lookup in `sys.modules` would silently miss a module that has moved."""
+    names = set(re.findall(r"""["'](dsm_native(?:\.[a-z_][a-z0-9_]*)+)\.?["']""", source))
+    names.discard("dsm_native.id")  # a key in etcd
+    for name in names:
+        is_binding = (ROOT / name.replace(".", "/")).with_suffix(".pyx").exists()
+        assert is_module(name) or is_binding, f"{name} does not exist"
+    return names | set(
+        re.findall(r"""(?:import_module|__import__)\(["'](dsm_native)["']""", source)
+    )
+
+
 @each(found("dsm_native/_etcd/*.py"))
 def test_etcd_names_tasks_only_in_annotations(path):
     assert "_tasks" not in map(package_of, imported_at_run_time(path))
@@ -165,12 +220,17 @@ def test_etcd_names_tasks_only_in_annotations(path):
 
 @pytest.mark.parametrize("folder", PUBLIC_MAY_IMPORT)
 def test_public_folder_imports_only_its_own_layers(folder):
-    allowed = (folder, "exceptions", "_native", *PUBLIC_MAY_IMPORT[folder])
-    prefixes = tuple(f"dsm_native.{name}." for name in allowed)
     for path in found(f"dsm_native/{folder}/*.py"):
-        if module_of(path) != "dsm_native.mp.manager":  # its objects are in a cluster
-            for module in imported(ast.walk(ast.parse(text(path)))):
-                assert f"{module}.".startswith(prefixes), f"{relative(path)} imports {module}"
+        for other in imported(ast.walk(ast.parse(text(path)))):
+            assert is_within_own_layers(module_of(path), other), f"{relative(path)} imports {other}"
+
+
+def is_within_own_layers(module, other):
+    folder = package_of(module)
+    if folder not in PUBLIC_MAY_IMPORT or module == "dsm_native.mp.manager":  # it needs a cluster
+        return True
+    allowed = (folder, "exceptions", "_native", *PUBLIC_MAY_IMPORT[folder])
+    return f"{other}.".startswith(tuple(f"dsm_native.{name}." for name in allowed))
 
 
 def test_no_imports_form_a_cycle_at_run_time():
