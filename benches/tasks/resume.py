@@ -26,7 +26,7 @@ TARGETS = (
 )
 COMPARISONS = tuple(
     Comparison(
-        f"Resumable map: {target.what.partition(' / ')[0]}",
+        f"A map that stores its results: {target.what.partition(' / ')[0]}",
         target.name,
         "ours",
         {"joblib": "`joblib.Memory`"},
