@@ -38,8 +38,6 @@ from dsm_native._native import upstream as _upstream
 from dsm_native.exceptions import (
     ArgumentTypeError,
     BrokenBarrierError,
-    ClockOffsetError,
-    ClockOverflowError,
     ClosedError,
     ClusterExistsError,
     ClusterNotFoundError,
@@ -75,6 +73,8 @@ from dsm_native.exceptions import (
     VersionConflictError,
     WaitTimeoutError,
 )
+from dsm_native.exceptions import ClockOffsetError as ClockOffsetError
+from dsm_native.exceptions import ClockOverflowError as ClockOverflowError
 
 if TYPE_CHECKING:
     from dsm_native import exceptions as exceptions
@@ -161,7 +161,7 @@ if TYPE_CHECKING:
 __version__ = "0.9.0"
 
 # `open` and `zeros` are omitted, so that `import *` hides neither the built-in nor numpy's. So are
-# the classes that programs need only for annotations.
+# the classes that programs need only for annotations, and two errors of stored pickles.
 __all__ = [
     "AntiEntropyReport",
     "AnyPath",
@@ -177,8 +177,6 @@ __all__ = [
     "Channel",
     "CheckReport",
     "CheckpointReport",
-    "ClockOffsetError",
-    "ClockOverflowError",
     "ClosedError",
     "Cluster",
     "ClusterExistsError",
@@ -355,7 +353,6 @@ _hooks.register("saved caches", lambda: _import("_store.cache.restoring"))
 _hooks.register("saved tasks", lambda: _import("_tasks.residents.restoring"))
 _hooks.register("sent tensors", lambda: _import("_tasks.shipping.sent_tensors").reduce_sent)
 _hooks.register("open", lambda: _import("_cluster.opening").open)
-_hooks.register("manager", lambda: _import("mp").Manager)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)
 
 

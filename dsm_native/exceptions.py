@@ -243,11 +243,10 @@ class CorruptError(DSMError):
     """
 
 
-class LayoutError(CorruptError):
+class LayoutError(DSMError):
     """The cluster was created by a release with another segment layout.
 
-    The data is intact, but only that release can attach. The message lists the upgrade steps. The
-    base class is CorruptError because earlier releases raised that.
+    The data is intact, but only that release can attach. The message lists the upgrade steps.
     """
 
 

@@ -42,7 +42,6 @@ ABOVE_THE_CORE = {
         "MessagesLostError",
         "NestingTooDeepError",
         "OutcomeUnknownError",
-        "LayoutError",
         "NewerFormatError",
     ),
 }
@@ -64,7 +63,7 @@ def test_every_class_is_public_documented_and_named_as_an_error(name):
     assert name.endswith("Error")
     assert issubclass(found, dsm.DSMError)
     assert getattr(dsm, name) is found
-    assert name in dsm.__all__
+    assert (name in dsm.__all__) != found.__doc__.startswith("Never raised")
     assert found.__doc__
 
 

@@ -128,8 +128,8 @@ typedef struct dsm_control_shm {
   dsm_atomic_u64 cache_first; /* 0, or sealed: the newest cache's record (cache_directory.h) */
   _Alignas(64) dsm_lock_shm registry; /* protects participants, regions and record creation */
   dsm_os_semaphore_shm follower_semaphore, applier_semaphore; /* replica/wake.h */
-  dsm_atomic_u64 next_user, next_group;   /* 0, or sealed: the requested ids (user.h) */
-  dsm_atomic_u64 sync_heap_window;        /* 0, or sealed: free pages (sync/sync_heap.h) */
+  dsm_atomic_u64 next_user, next_group; /* 0, or sealed: the requested ids (user.h) */
+  dsm_atomic_u64 sync_heap_window;      /* 0, or sealed: free pages (sync/sync_heap.h) */
   uint64_t unused[2];
   dsm_atomic_u64 has_reserve;             /* nonzero: the arenas have a reserve (arena.h) */
   dsm_atomic_u64 dead_holders;            /* processes that died with locks (dead_holders.h) */

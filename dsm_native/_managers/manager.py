@@ -6,33 +6,23 @@ All processes access them directly and concurrently. A killed process loses no c
 
 from __future__ import annotations
 
-import contextlib
-import inspect
 import operator
-import os
 import secrets
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
-from dsm_native._base.stale_segments import MP_PRIVATE, MP_STORE_FILE
 from dsm_native._base.validation import check_name
 from dsm_native._cluster.cluster import Cluster
-from dsm_native._cluster.opening import open as open_cluster
 from dsm_native._cluster.pools.pool import Pool
 from dsm_native._managers.dicts import DictProxy
 from dsm_native._managers.lists import ListProxy
 from dsm_native._managers.proxy import managed_region
 from dsm_native._managers.sets import SetProxy
 from dsm_native._managers.values import ArrayProxy, NamespaceProxy, ValueProxy
-from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._store.attached import reattach
 from dsm_native._store.sync import barriers, locks, queues
-from dsm_native._tasks.nodes.launch import lacks_interpreter
-from dsm_native.exceptions import SystemCallError
-
-_RUN = secrets.token_hex(4)
-_NO_CLUSTER: list[Any] = [((), {}), ((None,), {}), ((), {"cluster": None})]  # as arguments
+from dsm_native.exceptions import UsageError
 
 
 def new_name() -> str:
@@ -40,55 +30,28 @@ def new_name() -> str:
     return f"managed{secrets.token_hex(8)}"
 
 
-def _can_guard_hold_file() -> bool:
-    """Return whether any child could open a store file (csrc/mem/store_file.h) through the guard.
-
-    A child needs that if its parent has exited or changed its user. /proc hides the descriptors of
-    a guard whose real and effective ids differ.
-    """
-    return not lacks_interpreter() and (os.getuid(), os.getgid()) == (os.geteuid(), os.getegid())
-
-
-def _open_private() -> Cluster:
-    """Open the cluster of this process's `mp` managers. It has no node that could fail."""
-    stem = f"manager{os.getpid()}.{_RUN}"
-    if _can_guard_hold_file():
-        with contextlib.suppress(SystemCallError):  # a sandbox may refuse the memory file
-            return open_cluster(stem + MP_STORE_FILE)
-    return open_cluster(stem + MP_PRIVATE, replication_factor=1)
-
-
-class _WithoutCluster(type):
-    """Makes `Manager()` return `mp.Manager()`."""
-
-    if not TYPE_CHECKING:  # the types are those of `__init__`
-
-        def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-            if cls is Manager and (args, kwargs) in _NO_CLUSTER:
-                return hooks.resolve("manager")()
-            return super().__call__(*args, **kwargs)
-
-        @property
-        def __signature__(cls) -> inspect.Signature:  # otherwise that of `__call__`
-            return inspect.signature(cls.__init__.__get__(cls))
-
-
-class Manager(metaclass=_WithoutCluster):
+class Manager:
     """Creates objects that processes share, as `multiprocessing.Manager()` does.
 
     The objects can be passed to processes and tasks, and stored in each other. They exist until
     the cluster stops.
 
     Args:
-        cluster: The cluster that stores the objects. Without it, the call returns
-            `dsm_native.mp.Manager()`, which frees unused objects.
+        cluster: The cluster that stores the objects, or its name.
+
+    Raises:
+        UsageError: If there is no cluster. `dsm_native.mp.Manager()` needs none.
     """
 
     def __init__(self, cluster: Cluster | str | None = None) -> None:
         if isinstance(cluster, str):
             cluster = cast(Cluster, reattach(check_name(cluster)))
-        self._given = cluster
-        self._cluster = cluster or _open_private()
+        if not isinstance(cluster, Cluster):
+            raise UsageError(
+                "cannot create a dsm.Manager without a cluster: use dsm_native.mp.Manager(), or "
+                "pass the cluster that should store the objects"
+            )
+        self._cluster = cluster
         self._region = managed_region(self._cluster._handle)
 
     # The method names are those of `multiprocessing`.
@@ -238,9 +201,7 @@ class Manager(metaclass=_WithoutCluster):
         """Do nothing, because there is no server process."""
 
     def shutdown(self) -> None:
-        """Leave the manager's private cluster. A cluster that was passed in stays open."""
-        if self._given is None:
-            self._cluster.close()
+        """Do nothing, because the objects belong to the cluster, which stays open."""
 
     def join(self, timeout: Duration | None = None) -> None:
         """Do nothing, because there is no server process."""

@@ -7,6 +7,7 @@ import contextlib
 import math
 import multiprocessing
 import os
+import secrets
 import sys
 from collections.abc import Callable, Iterable
 from multiprocessing import managers, util
@@ -15,7 +16,10 @@ from multiprocessing.pool import Pool
 from typing import Any
 
 from dsm_native._base.per_process import PerProcess
+from dsm_native._base.stale_segments import MP_PRIVATE, MP_STORE_FILE
 from dsm_native._base.standard_streams import fill_closed_streams
+from dsm_native._cluster.cluster import Cluster
+from dsm_native._cluster.opening import open as open_cluster
 from dsm_native._managers import manager
 from dsm_native._managers.owned import primitives, semaphores
 from dsm_native._managers.owned.dicts import DictProxy, NamespaceProxy, SetProxy
@@ -24,7 +28,8 @@ from dsm_native._managers.owned.owner import Owner, find_owner
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.sync import locks
-from dsm_native.exceptions import ClosedError
+from dsm_native._tasks.nodes.launch import lacks_interpreter
+from dsm_native.exceptions import ClosedError, SystemCallError
 from dsm_native.mp.private_members import declare_absent
 
 # The method names are those of `multiprocessing`, and the base class has the docstrings.
@@ -32,6 +37,25 @@ from dsm_native.mp.private_members import declare_absent
 
 _StandardManager: Any = managers.SyncManager
 _exit_hooks: PerProcess[dict[int, util.Finalize]] = PerProcess(dict)
+_RUN = secrets.token_hex(4)
+
+
+def _can_guard_hold_file() -> bool:
+    """Return whether any child could open a store file (csrc/mem/store_file.h) through the guard.
+
+    A child needs that if its parent has exited or changed its user. /proc hides the descriptors of
+    a guard whose real and effective ids differ.
+    """
+    return not lacks_interpreter() and (os.getuid(), os.getgid()) == (os.geteuid(), os.getegid())
+
+
+def _open_private() -> Cluster:
+    """Open the cluster of this process's `mp` managers. It has no node that could fail."""
+    stem = f"manager{os.getpid()}.{_RUN}"
+    if _can_guard_hold_file():
+        with contextlib.suppress(SystemCallError):  # a sandbox may refuse the memory file
+            return open_cluster(stem + MP_STORE_FILE)
+    return open_cluster(stem + MP_PRIVATE, replication_factor=1)
 
 
 class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
@@ -39,7 +63,7 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
 
     def __init__(self, context: BaseContext) -> None:
         fill_closed_streams()
-        super().__init__()
+        super().__init__(_open_private())
         self._context, self._pid = context, os.getpid()
         self._pools: WeakSet[Pool] = WeakSet()
         self._owner = Owner.create(self._region)
@@ -134,7 +158,7 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
             with contextlib.suppress(ClosedError):
                 self._owner.end()
         finally:
-            super().shutdown()
+            self._cluster.close()
 
 
 def _register_exit_hook(owner: Owner) -> util.Finalize:

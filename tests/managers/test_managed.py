@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import inspect
 import multiprocessing
 import os
 import queue
@@ -503,8 +502,6 @@ def test_pool_runs_at_most_its_processes_at_once(shared, label):
 
 
 @pytest.mark.parametrize("arguments", [{}, {"cluster": None}])
-def test_manager_without_a_cluster_is_that_of_mp(arguments):
-    with dsm.Manager(**arguments) as manager:
-        assert type(manager) is dsm.mp.manager.Manager
-        assert manager.list([1])[:] == [1]
-    assert [*inspect.signature(dsm.Manager).parameters] == ["cluster"]
+def test_manager_without_a_cluster_names_that_of_mp(arguments):
+    with pytest.raises(dsm.UsageError, match=r"without a cluster: use dsm_native\.mp\.Manager"):
+        dsm.Manager(**arguments)

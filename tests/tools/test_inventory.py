@@ -198,7 +198,7 @@ def test_raw_get_returns_what_raw_put_stored(store, capsysbinary, monkeypatch):
     for data in (b"", b"\x89PNG\r\n\0\xff", "\ufeffé\r\n".encode(), "[1]".encode("utf-16")):
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
         assert main(["put", store.name, "k", "-", "--raw"]) == 0
-        assert main(["get", store.name, "k", "--raw", "--r", "default"]) == 0
+        assert main(["get", store.name, "k", "--raw", "--region", "default"]) == 0
         assert capsysbinary.readouterr().out == data
     assert main(["get", store.name, "k", "--raw", "--json"]) == 2
     store["k"] = 5

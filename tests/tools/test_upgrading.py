@@ -66,7 +66,7 @@ def other_node(request, name):
 def test_a_cluster_of_another_layout_is_listed_and_stopped_in_order(name, other_node):
     with pytest.raises(dsm.LayoutError, match=f"checkpoint.*dsm stop {name}.*dsm restore") as error:
         dsm.open(name)
-    assert isinstance(error.value, dsm.CorruptError)
+    assert not isinstance(error.value, dsm.CorruptError)
     assert not [segment for segment in dsm.clean() if name in segment]
     clusters = json.loads(command("ls", "--json").stdout)["clusters"]
     (entry,) = (entry for entry in clusters if entry["name"] == name)

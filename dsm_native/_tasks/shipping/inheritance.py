@@ -31,7 +31,7 @@ def advise(error: Exception) -> None:
         error.add_note(
             "nodes inherit such objects only through initargs and the globals of a task's "
             "function; as an argument, use the Lock, Value, Array, Queue or Event of a "
-            "dsm_native.Manager()"
+            "dsm_native.Manager(cluster)"
         )
 
 

@@ -186,8 +186,6 @@ def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
             parser.add_argument(
                 "--raw", action="store_true", help="write exactly the stored bytes or text"
             )
-            # An abbreviation of --region, which --raw would make ambiguous.
-            where.add_argument("--r", dest="region", help=argparse.SUPPRESS)
         if run is put:
             parser.add_argument(
                 "value", help="JSON, a Python literal or text; - reads standard input"

@@ -96,6 +96,7 @@ def test_blocks_and_decorated_functions(shared):
 PROGRAM = """
 import sys
 import dsm_native as dsm
+from dsm_native import mp
 from dsm_native.prometheus import Counter, generate_latest
 
 orders = Counter("orders", "Taken.", ["country"])
@@ -114,7 +115,7 @@ def show(cluster):
     print(line.decode(), len(cluster.cache("squares")))
 
 
-with dsm.open(sys.argv[1], nodes=1) as shop, dsm.Manager(), dsm.Pool(cluster=shop) as pool:
+with dsm.open(sys.argv[1], nodes=1) as shop, mp.Manager(), dsm.Pool(cluster=shop) as pool:
     square(1)
     pool.map(order, [1, 2])
     show(shop)

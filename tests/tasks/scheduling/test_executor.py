@@ -327,7 +327,7 @@ def test_a_future_has_all_fields_of_its_base_class(shared):
 def test_object_that_can_only_be_inherited_is_refused_with_a_remedy(shared):
     with pytest.raises(RuntimeError, match=r"dsm_native\.Manager"):
         shared.submit(id, CLEAN.Value("i", 7))
-    with dsm.Manager() as manager:
+    with dsm.Manager(shared) as manager:
         value = manager.Value("i", 7)
         with shared.executor(initializer=setattr, initargs=(value, "value", 8)) as pool:
             pool.submit(int).result()

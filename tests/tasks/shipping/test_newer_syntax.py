@@ -161,7 +161,8 @@ def test_definitions_reach_the_workers(since, source):
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="this Python has no frozendict")
 def test_equal_frozen_dicts_are_one_key_of_a_managed_dict():
     source = """
-with dsm.Manager() as manager:
+from dsm_native import mp
+with mp.Manager() as manager:
     shared = manager.dict({frozendict(a=1, b=(2, 3)): "found"})
     print(shared.get(frozendict(b=(2, 3), a=1)), shared.get(frozendict(a=1, b=2)))
 """
