@@ -101,3 +101,9 @@ def test_a_lease_is_requested_within_the_timeout_of_the_put(application, monkeyp
     application.region(fresh_name()).put("a", 1, ttl=600, timeout=100)
     assert timeouts
     assert max(timeouts) <= 100
+
+
+def test_lease_whose_id_is_taken_is_granted_under_another(application, monkeypatch):
+    gateway, taken = application._gateway, application._leases.grant(600)
+    monkeypatch.setattr(expiry, "_append_checksum", lambda *_: int(taken))
+    assert expiry.grant_lease(gateway, "key", 600, time.monotonic() + 100) != str(taken)
