@@ -103,8 +103,8 @@ class SQLite(_Store):
             columns or in another case. The tables are then unchanged.
         ForkedError: At each use, if C code forked this process while a store ran a statement. Also
             at a write, if it has inherited the program's own connection to a file with a log, and
-            the parent has closed that before this process uses the store. Reads then work until
-            another connection opens the file.
+            the parent has closed that before this process uses the store. Once another
+            connection opens the file, each read then needs a short-lived process.
     """
 
     def __init__(self, path: AnyPath, table: str = "objects", *, timeout: Duration = 10.0) -> None:
@@ -119,7 +119,7 @@ class SQLite(_Store):
         self._database: Database | None = None
 
     def _open_table(self) -> Database:
-        database = open_database(self.path)
+        database = open_database(self.path, _find_python)
         exists = self._check_table(database)
         database.adopt_file(self.timeout)
         if not exists:
@@ -239,6 +239,12 @@ class SQLite(_Store):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _open, (self.path, self.table, self.timeout)
+
+
+def _find_python() -> str:
+    from dsm_native._tasks.nodes.launch import interpreter
+
+    return interpreter()
 
 
 def _open(path: str, table: str, timeout: float) -> SQLite:

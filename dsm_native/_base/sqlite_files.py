@@ -4,6 +4,9 @@ A new local file gets a write-ahead log, and an existing one retains its journal
 shared memory, which two hosts do not have, so any other file gets a rollback journal. There, a
 reader blocks writers.
 
+All connections of a process share one index. A child that has inherited a removed one cannot read
+the file's current log, so a new process runs each of its queries.
+
 `_native/sqlite/connections.pyx` owns the connections. Any thread may call any method.
 """
 
@@ -12,6 +15,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import itertools
+import marshal
 import os
 import sqlite3
 import weakref
@@ -24,7 +28,8 @@ from typing import Any, TypeVar
 from dsm_native._base import threads
 from dsm_native._base.file_systems import is_local, refresh_path
 from dsm_native._native import steady_time as time
-from dsm_native._native.sqlite.connections import Pool, Scan, Spool
+from dsm_native._native.sqlite.connections import Pool, Scan, Spool, was_forked_in_step
+from dsm_native.exceptions import ForkedError
 
 LOG_BYTES_MAX = 16 << 20
 _POLL_S = 0.01  # between two reads of the log's size
@@ -43,6 +48,17 @@ _LEAVE_LOG = (
     "PRAGMA locking_mode=NORMAL",
     "PRAGMA schema_version",  # a read releases the lock
 )
+# Writes each row as a tuple. It ends with None, or with a list that describes an error.
+_READER = """
+import marshal, sqlite3, sys
+path, statement, values, timeout = marshal.load(sys.stdin.buffer)
+try:
+    for row in sqlite3.connect(path, timeout).execute(statement, values):
+        marshal.dump(row, sys.stdout.buffer)
+    marshal.dump(None, sys.stdout.buffer)
+except sqlite3.Error as error:
+    marshal.dump([type(error).__name__, str(error), vars(error)], sys.stdout.buffer)
+"""
 
 Result = TypeVar("Result")
 
@@ -50,11 +66,11 @@ _databases: weakref.WeakValueDictionary[str, Database] = weakref.WeakValueDictio
 _recent_paths: collections.deque[str] = collections.deque(maxlen=8)
 
 
-def open_database(path: str) -> Database:
-    """Return the object that all stores of a file share."""
+def open_database(path: str, find_python: Callable[[], str]) -> Database:
+    """Return the object that all stores of a file share. See `Database`."""
     path = os.path.realpath(path)
     if (database := _databases.get(path)) is None:
-        database = _databases.setdefault(path, Database(path))
+        database = _databases.setdefault(path, Database(path, find_python))
         if path in _recent_paths.copy():
             database.linger()
         _recent_paths.append(path)
@@ -66,9 +82,11 @@ class Database:
     """Runs statements on one file. Its connections close when it is freed.
 
     Each `timeout` is the number of seconds to wait for the locks of other connections.
+    `find_python` returns the path of an interpreter.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, find_python: Callable[[], str]) -> None:
+        self._find_python = find_python
         self._folder, self._log = os.path.dirname(path), path + "-wal"
         self._is_local = _would_be_local(path)
         self._pool = Pool(path, self._is_local, () if self._is_local else _LEAVE_LOG)
@@ -108,7 +126,38 @@ class Database:
 
     def query(self, statement: str, values: tuple[Any, ...], timeout: float) -> list[Any]:
         """Return the rows that a statement finds."""
-        return _retry(timeout, self._pool.query, statement, values)
+        try:
+            return _retry(timeout, self._pool.query, statement, values)
+        except ForkedError as error:
+            return [*self._query_elsewhere(statement, values, timeout, error)]
+
+    def _query_elsewhere(
+        self, statement: str, values: tuple[Any, ...], timeout: float, refusal: ForkedError
+    ) -> Iterator[Any]:
+        """Yield the rows that a new process finds. Raise `refusal` if there can be none."""
+        if was_forked_in_step():
+            raise refusal
+        from subprocess import PIPE, Popen
+
+        try:
+            command = [self._find_python(), "-ISc", _READER]
+            with Popen(command, stdin=PIPE, stdout=PIPE, start_new_session=True) as reader:
+                assert reader.stdin is not None
+                assert reader.stdout is not None
+                try:
+                    with reader.stdin:
+                        marshal.dump((self._pool.path, statement, values, timeout), reader.stdin)
+                    while type(row := marshal.load(reader.stdout)) is tuple:
+                        yield row
+                except BaseException:
+                    reader.kill()
+                    raise
+        except (OSError, EOFError) as cause:
+            raise refusal from cause
+        if row is not None:
+            error = getattr(sqlite3, row[0])(row[1])
+            vars(error).update(row[2])
+            raise error from None
 
     def change(self, statement: str, values: tuple[Any, ...], timeout: float) -> int:
         """Commit a statement, and return the number of rows that it has changed."""
@@ -151,8 +200,14 @@ class Database:
 
     def scan(self, statement: str, width: int, timeout: float) -> Loop:
         """Return the rows that a query finds now. Reading them takes level memory."""
-        loop = Loop(self, scan := Scan(self._pool, Spool(self._choose_spool_folder(), width)))
-        if _retry(timeout, scan.start, statement):
+        spool = Spool(self._choose_spool_folder(), width)
+        loop = Loop(self, scan := Scan(self._pool, spool))
+        try:
+            is_attached = _retry(timeout, scan.start, statement)
+        except ForkedError as error:
+            spool.extend(self._query_elsewhere(statement, (), timeout, error))
+            return loop
+        if is_attached:
             with contextlib.suppress(RuntimeError):  # no thread can start, as at the exit
                 threads.start_native(_watch_log, self._log, scan)
         return loop

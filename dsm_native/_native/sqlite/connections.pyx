@@ -525,6 +525,11 @@ cdef object end_scan(object subject, object _first, object _second):
             scan.is_outdated = not scan.pool.release(link, False)
 
 
+def was_forked_in_step():
+    """Return whether this process refuses every step."""
+    return is_unsafe
+
+
 def _prepare_fork():
     forkers.append(PyThread_get_thread_ident())
     if is_unsafe:

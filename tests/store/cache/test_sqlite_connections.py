@@ -91,10 +91,12 @@ def test_child_refuses_a_log_that_was_removed_before_its_first_call(tmp_path):
     with serve() as call:
         own.close()
         (store := SQLite(path))["parent"] = 1
-        for use in "update(child=1)", "get('parent')":
-            error = call(f"SQLite({path!r}).{use}")
-            assert isinstance(error, dsm.ForkedError)
-            assert "before the fork" in str(error)
+        error = call(f"SQLite({path!r}).update(child=1)")
+        assert isinstance(error, dsm.ForkedError)
+        assert "before the fork" in str(error)
+        assert call(f"(store := SQLite({path!r}))['parent'], len(store)") == (1, 1)
+        error = call("store._database.query('SELECT * FROM missing', (), 1)")
+        assert (type(error), str(error)) == (sqlite3.OperationalError, "no such table: missing")
         assert dict(store) == {"parent": 1}
 
 
@@ -107,7 +109,7 @@ def test_children_read_after_the_parent_has_closed_the_inherited_connection(tmp_
             assert call(f"(store := SQLite({path!r}))['a'], dict(store)") == (1, {"a": 1, "b": 2})
         assert isinstance(first("store.update(a=3)"), dsm.ForkedError)
         store["a"] = 4
-        assert isinstance(second("store['a']"), dsm.ForkedError)
+        assert second("store['a'], dict(store.items())") == (4, {"a": 4, "b": 2})
     assert dict(store) == {"a": 4, "b": 2}
 
 
