@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import sys
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -63,6 +64,11 @@ _OBJECTS_MAX = 100_000  # of a container that counts in full
 _OBJECTS = "objects"  # the note that a call has had arguments that are not simple
 _UNKNOWN: tuple[str | None, Bindings | None] = None, None
 _MISSING: Any = missing()
+_walk = partial(Fingerprint, limit=_OBJECTS_MAX, has_late_data=True)
+
+
+class _UnkeyedError(BaseException):
+    """Carries a result past the cache, because its key lacks the data of a module."""
 
 
 @stably_named
@@ -233,7 +239,8 @@ class _Keys:
         has_code = subject.version is None
         roots = (subject.function, subject.key) if has_code else ()
         self._name = name_definition(subject.function)
-        self.bindings = _watch(code := Fingerprint(*roots, limit=_OBJECTS_MAX))
+        self.bindings = _watch(code := _walk(*roots, imports_for=subject.function))
+        self.unloaded = code.unloaded
         variant = self._create_variant(subject.version, has_code and code.digest)
         variant = self._check_sources(variant, code)
         recorded = self._record(variant, partial(self._find_earlier, code))
@@ -272,7 +279,7 @@ class _Keys:
         """Return the variant of an earlier release, if it covers all that the fingerprint does."""
         subject = self._subject
         if code.is_narrowed:
-            code = Fingerprint(subject.function, subject.key, limit=_OBJECTS_MAX, is_narrow=False)
+            code = _walk(subject.function, subject.key, is_narrow=False)
             if variants and not code.is_extended:
                 return variants.get(self._create_variant(None, code.digest))
         return None if variants else subject.find_earlier_variant(code)
@@ -303,7 +310,7 @@ class _Keys:
 
     def _extend(self, definitions: tuple[Any, ...]) -> str | None:
         package = str(self._subject.function.__module__).partition(".")[0]
-        walk = partial(Fingerprint, package=package, limit=_OBJECTS_MAX)
+        walk = partial(_walk, package=package)
 
         def create_variant(codes: list[Fingerprint]) -> str:
             return self._create_variant(self.prefix, sorted(it.digest for it in codes))
@@ -316,6 +323,7 @@ class _Keys:
             return None if is_extended else variants.get(create_variant(earlier))
 
         codes = [walk(it) for it in definitions]
+        self.unloaded = self.unloaded.union(*(it.unloaded for it in codes))
         variant = self._check_sources(create_variant(codes), *codes)
         if (prefix := self._record(variant, find_earlier)) is None:
             return None
@@ -323,6 +331,34 @@ class _Keys:
             self._extended.clear()
         self._extended[definitions] = prefix, _watch(*codes)
         return prefix
+
+    def check_result(self, result: Any) -> Any:
+        """Return a new result, or raise _UnkeyedError if it may depend on an unloaded module."""
+        if any(name in sys.modules for name in self.unloaded):
+            self._subject.keys = None
+            raise _UnkeyedError(result)
+        return result
+
+    def obtain(self, key: str, arguments: tuple[Any, ...], named: Any, *times: Any) -> Any:
+        """Return the result of a call, and store it only if `check_result` accepts it."""
+        function = self._subject.function
+        try:
+            return self.cache._get_or_call(
+                key, lambda: self.check_result(function(*arguments, **named)), (), {}, *times
+            )
+        except _UnkeyedError as error:
+            return error.args[0]
+
+    async def obtain_async(self, request: Request, call: Callable[[], Any]) -> Any:
+        """Return the result of a call of an `async def` that has missed."""
+
+        async def compute() -> Any:
+            return self.check_result(await call())
+
+        try:
+            return await obtain_async(request, compute)
+        except _UnkeyedError as error:
+            return error.args[0]
 
     def list_all(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> list[str]:
         """Return the keys that a call with equal arguments may have, under every variant."""
@@ -520,25 +556,31 @@ def _memoized(
         if (found := call_natively(arguments, named)) is not _MISSING:
             return found
         keys = subject.get_keys(cache := place.open())
-        if not keys.is_bound and keys.is_recorded:
+        if not keys.is_bound and keys.is_recorded and not keys.unloaded:
             calls.bind(cache, keys.prefix, function, ttl, fresh, keys.parameters, keys.bindings)
             keys.is_bound = True
         if (key := keys.find(arguments, named)) is None:
             return function(*arguments, **named)
+        if keys.unloaded:
+            return keys.obtain(key, arguments, named, ttl, fresh)
         return cache._get_or_call(key, function, arguments, named, ttl, fresh)
 
     def keyed(*arguments: Any, **named: Any) -> Any:  # `key=` has no native path
-        if (key := subject.get_keys(cache := place.open()).find(arguments, named)) is None:
+        keys = subject.get_keys(cache := place.open())
+        if (key := keys.find(arguments, named)) is None:
             return function(*arguments, **named)
+        if keys.unloaded:
+            return keys.obtain(key, arguments, named, ttl, fresh)
         return cache._get_or_call(key, function, arguments, named, ttl, fresh)
 
     async def awaited(*arguments: Any, **named: Any) -> Any:
-        if (key := subject.get_keys(cache := place.open()).find(arguments, named)) is None:
+        keys = subject.get_keys(cache := place.open())
+        if (key := keys.find(arguments, named)) is None:
             return await function(*arguments, **named)
         found = cache._cached(key)
         if found is _MISSING:
             call = partial(function, *arguments, **named)
-            found = await obtain_async(Request(cache, key, ttl, fresh), call)
+            found = await keys.obtain_async(Request(cache, key, ttl, fresh), call)
         return found
 
     def cache_info() -> CacheInfo:

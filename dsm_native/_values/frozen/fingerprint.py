@@ -97,6 +97,8 @@ class Fingerprint(Program):
         package: The only installed package that counts so, in place of those.
         limit: A container of more objects counts by its length and a sample. 0 means no limit.
         is_narrow: False to count each constant in full, as release 0.9.0 did.
+        has_late_data: Whether the data of a module that a function imports counts too.
+        imports_for: The function whose first import statements may run for that purpose.
 
     Attributes:
         digest: The hash.
@@ -109,7 +111,9 @@ class Fingerprint(Program):
         ignored: The identities of the reached objects whose state does not count.
         labeled: A label for the log with the description of each variable and definition.
         late_files: The files of the program's modules that the code imports as it runs.
-        late_codes: Their code, and that of the functions that import them.
+        late_paths: Likewise, by the name of the module.
+        unloaded: The modules whose data would count, if they were loaded.
+        late_codes: The code of those files, and that of the functions that import them.
         source_files: The files whose source stands for code that may be older.
         links: The nodes that each node has led to, as in `list_running`.
         node: The one that is being described.
@@ -122,7 +126,10 @@ class Fingerprint(Program):
         package: str | None = None,
         limit: int = 0,
         is_narrow: bool = True,
+        has_late_data: bool = False,
+        imports_for: Any = None,
     ) -> None:
+        self._has_late_data, self._imports_for = has_late_data, imports_for
         self._hash_code, self.limit, self.is_narrow = hash_code, limit, is_narrow
         packages = map(find_package, roots) if package is None else [package]
         releases = {it: find_release(it) for it in packages if not is_installed(it, None)}
@@ -145,6 +152,8 @@ class Fingerprint(Program):
             self.ignored: set[int] = set()
             self.labeled: list[tuple[str, Any]] = []
             self.late_files: dict[str, None] = {}
+            self.late_paths: dict[str, str] = {}
+            self.unloaded: set[str] = set()
             self.late_codes: list[CodeType] = []
             self.source_files: dict[str, None] = {}
             self.links: dict[Any, set[Any]] = {}
@@ -390,7 +399,7 @@ class Fingerprint(Program):
 
     # ---- names ----------------------------------------------------------------------------------
 
-    def _describe_name(self, owner: Any, name: str, value: Any) -> Any:
+    def describe_name(self, owner: Any, name: str, value: Any) -> Any:
         """Describe a variable of a class, of a module's dict or of a cell in full."""
         self.link(key := (id(owner), name))
         if key in self._variables or name in _LOCATIONS:
@@ -441,7 +450,7 @@ class Fingerprint(Program):
         owner, name, value = last
         prefix, rest = chain[: len(modules) + 1], chain[len(modules) + 1 :]
         if (key := (id(owner), name)) in self._variables or name in _LOCATIONS:
-            return self._describe_name(*last)
+            return self.describe_name(*last)
         if issubclass(type(value), ModuleType):
             self._note_settings(read_attributes(value), rest)
         elif issubclass(type(value), type):
@@ -452,7 +461,7 @@ class Fingerprint(Program):
             if description is not None:
                 self._read.add(key)
                 return description
-        return self._describe_name(*last)
+        return self.describe_name(*last)
 
     def note_imports(self, code: CodeType) -> None:
         """Notice the settings of a framework that a function or a late module imports."""
@@ -497,7 +506,7 @@ class Fingerprint(Program):
             (name, description)
             for name, value in [(it, read_variable(names, it)) for it in sorted(names.copy())]
             if not name.startswith("__") and not issubclass(type(value), ModuleType)
-            if (description := self._describe_name(names, name, value)) is not IGNORED
+            if (description := self.describe_name(names, name, value)) is not IGNORED
         ]
 
     def describe_loaded(self, module: Any, path: str) -> Any:
@@ -541,6 +550,11 @@ class Fingerprint(Program):
             self.labeled.append((f"a module that `{function.__qualname__}` imports", late))
             parts += late
             self.note_imports(summary.code)
+            if self._has_late_data and self.late_paths:
+                from dsm_native._values.frozen.late_data import describe_late_data
+
+                is_root = function is self._imports_for
+                parts += self.attempt(describe_late_data, self, function, is_root)
         return parts
 
     def _describe_defaults(self, function: FunctionType) -> Any:
@@ -579,7 +593,7 @@ class Fingerprint(Program):
             if source and not self._is_written_by_program(name, value):
                 continue
             self.node = name
-            if (description := self._describe_name(kind, name, value)) is not IGNORED:
+            if (description := self.describe_name(kind, name, value)) is not IGNORED:
                 parts.append((name, description))
         return parts
 

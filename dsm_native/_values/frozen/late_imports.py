@@ -1,7 +1,7 @@
 """Adds the modules that a function imports as it runs to its fingerprint.
 
 Such a module counts as a whole, by the code in its file, whether it is loaded or not. Importing it
-here would cost the time that the program means to save.
+here would cost the time that the program means to save. late_data.py adds its data for `memoize`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ _unloaded: dict[str, CodeType] = {}  # by path: the code that a later import mus
 
 class _Walk(Protocol):
     late_files: dict[str, None]
+    late_paths: dict[str, str]
 
     def is_own(self, name: Any, path: str | None) -> bool: ...
     def note_imports(self, code: CodeType) -> None: ...
@@ -36,7 +37,7 @@ def describe_imports(
 ) -> list[Any]:
     """Describe the program's modules behind the imports of a function with these globals."""
     parts: list[Any] = []
-    pending = [*_list_modules(imports, names.get("__package__") or "")]
+    pending = [*list_modules(imports, names.get("__package__") or "")]
     libraries = {"__main__", "dsm_native"}
     for name in pending:
         if name.partition(".")[0] in libraries:
@@ -47,8 +48,8 @@ def describe_imports(
             continue
         if not path.endswith(".py") or path in walk.late_files:
             continue
-        walk.late_files[path] = None
-        if (code := _compile(name, path)) is None:
+        walk.late_files[path], walk.late_paths[name] = None, path
+        if (code := compile_module(name, path)) is None:
             continue
         parts.append((name, hash_code(code)))
         walk.note_imports(code)
@@ -57,11 +58,12 @@ def describe_imports(
         elif _unloaded.get(path) is not code and has_changed_since_start(path):
             parts.append(walk.describe_loaded(module, path))
         package = name if path.endswith("/__init__.py") else name.rpartition(".")[0]
-        pending += _list_modules(summarize(code).imports, package)
+        pending += list_modules(summarize(code).imports, package)
     return parts
 
 
-def _list_modules(imports: _Imports, package: str) -> Iterator[str]:
+def list_modules(imports: _Imports, package: str) -> Iterator[str]:
+    """Yield the name of each module that some imports in a package may load."""
     for module, level, members in sorted(imports):
         start = package.rsplit(".", level - 1)[0] if level else ""
         parts = [part for part in f"{start}.{module}".split(".") if part]
@@ -69,7 +71,7 @@ def _list_modules(imports: _Imports, package: str) -> Iterator[str]:
         yield from (".".join([*parts, member]) for member in members)
 
 
-def _compile(name: str, path: str) -> CodeType | None:
+def compile_module(name: str, path: str) -> CodeType | None:
     """Return the code that an import would run, or None if that import would fail."""
     try:
         status = os.stat(path)
