@@ -87,7 +87,6 @@ class Saving(Residents):
     _is_visitor: bool
     _saves_without_owner = False  # whether a process that is not the owner takes checkpoints
     _postpones_sigterm = False  # whether this is an actor's cluster; the actor flushes its caches
-    _save_errors: tuple[DSMError, ...] = ()  # of the last saves, until they are reported
     _saver_pids: frozenset[int] = frozenset()  # this process and its ancestors, if their exits save
     _is_saved = False  # whether the final checkpoint has succeeded
     _has_late_writers = False  # whether other threads could write during that checkpoint

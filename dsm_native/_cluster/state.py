@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from dsm_native._tasks.scheduling.nesting import Subtasks
     from dsm_native._tasks.scheduling.scheduler import Scheduler
     from dsm_native._tasks.scheduling.submitter import Submitter
+    from dsm_native.exceptions import DSMError
 
 
 class ClusterState:
@@ -27,6 +28,7 @@ class ClusterState:
     _regions: dict[str, Region]
     _caches: dict[str, Cache]
     _closed_caches: tuple[str, ...] = ()  # closing has saved these, or reports why not
+    _save_errors: tuple[DSMError, ...] = ()  # of the last saves and subtasks, until their report
     _region_ttls: dict[tuple[int, str], float]  # the `ttl` that was passed, by pid and region
     _subscriptions: WeakSet[Subscription]
     _supervisor: Supervisor | None  # only in the owner

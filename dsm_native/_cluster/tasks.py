@@ -321,9 +321,10 @@ class Tasks(Data):
         if attached.own() is not None or (is_exit and not is_exit_normal()):
             return
         if (scheduler := self._scheduler) is not None:
-            from dsm_native._tasks.scheduling.finishing import finish_tasks
+            from dsm_native._tasks.scheduling.finishing import describe_lost_subtasks, finish_tasks
 
             finish_tasks(scheduler)
+            self._save_errors += (*describe_lost_subtasks(scheduler),)
         if actors := sys.modules.get("dsm_native._tasks.residents.actor_finishing"):
             actors.finish_actor_calls(self._handle)
 

@@ -10,14 +10,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._base import ending
 from dsm_native._base.exit_steps import add_step, is_exit_normal
 from dsm_native._base.giving_up import find_given_up
 from dsm_native._store import attached
-from dsm_native._tasks.scheduling.orphans import has_orphans
+from dsm_native._tasks.scheduling.orphans import await_orphans, has_orphans, take_losses
 from dsm_native._tasks.scheduling.scheduler import Scheduler, unfinished
 from dsm_native._tasks.scheduling.submitter import Submitter, executors
-from dsm_native.exceptions import ClosedError
+from dsm_native.exceptions import ClosedError, DSMError, WorkerLostError
 
 
 def finish_tasks(scheduler: Scheduler) -> None:
@@ -40,6 +39,20 @@ def finish_tasks(scheduler: Scheduler) -> None:
         scheduler.is_finishing = False
 
 
+def describe_lost_subtasks(scheduler: Scheduler) -> list[DSMError]:
+    """After `finish_tasks`, return an error for each worker whose end has canceled subtasks."""
+    handle, tokens = scheduler._handle, () if scheduler.foreign else scheduler.watch.tokens.copy()
+    return [
+        WorkerLostError(
+            f"cannot finish the subtasks of cluster {handle.name!r}: process {pid} ended before "
+            "the subtasks of its returned tasks, so some may not have run; submit those tasks "
+            "again. A task that waits for its subtasks is retried instead",
+            pid,
+        )
+        for pid in take_losses(handle, tokens)
+    ]
+
+
 def _list_submitters(scheduler: Scheduler) -> list[Submitter]:
     own = [one for one in list(executors.get()) if one.scheduler is scheduler]
     return own if attached.own() is not None else [*own, *scheduler.submitters]
@@ -56,15 +69,14 @@ def _wait_for(scheduler: Scheduler, futures: list[Any], maps: list[Any]) -> None
             awaited.pop()
         return not any(results.missing for results in maps)
 
-    def has_any_orphans(_waited: float = 0) -> bool:
-        tokens = scheduler.watch.tokens.copy() if attached.own() is None else ()
-        return any(has_orphans(scheduler._handle, token) for token in tokens)
+    def list_tokens() -> set[str]:
+        return scheduler.watch.tokens.copy() if attached.own() is None else set()
 
-    if not is_finished() or has_any_orphans():
+    if not is_finished() or any(has_orphans(scheduler._handle, one) for one in list_tokens()):
         for future in filter(is_given_up, futures):
             future.interrupt(force=True)  # the other tasks may need its node
         scheduler.wait_until(is_finished, None)
-        ending.poll(has_any_orphans)
+        await_orphans(scheduler._handle, list_tokens())
     for submitter in _list_submitters(scheduler):
         submitter.callbacks.wait()
 

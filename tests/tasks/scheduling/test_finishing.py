@@ -124,6 +124,28 @@ def test_other_endings_do_not_wait(name, tmp_path, ending):
     assert not os.listdir(tmp_path)
 
 
+LOSS = """
+def leave_subtasks():
+    dsm.current().submit(time.sleep, 600)
+    save_all(dsm.current())
+    return os.getpid()
+pid = cluster.submit(leave_subtasks).result()
+os.kill(pid, signal.SIGKILL)
+print(pid, flush=True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [("", 1), ("try: cluster.close()\nexcept dsm.WorkerLostError as error: print(error)", 0)],
+    ids=["exit", "close"],
+)
+def test_ending_reports_the_subtasks_of_a_killed_worker(name, tmp_path, ending, status):
+    done = run(PROGRAM + LOSS + ending, name, str(tmp_path))
+    report = f"process {done.stdout.split()[0]} ended before the subtasks"
+    assert (done.returncode, (done.stderr if status else done.stdout).count(report)) == (status, 1)
+
+
 def test_exit_follows_ctrl_c_behind_the_handler_of_polars(name, tmp_path):
     pytest.importorskip("polars")
     ending = "import polars; cluster.submit(time.sleep, 600); save_all(cluster); press_ctrl_c()"
