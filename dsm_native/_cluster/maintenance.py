@@ -142,6 +142,7 @@ class Maintenance(Data, Nodes):
             OSError: If writing fails.
             TornWriteError: If an array has a torn tile.
             CorruptError: If the data is corrupt.
+            DSMError: If a write-back cache cannot be flushed. Nothing was written.
         """
         check_flag("full", full)
         if timeout is not None:

@@ -50,10 +50,10 @@ from dsm_native._store.checkpoints.frames import (
     ValueParts,
     begin_of,
 )
-from dsm_native._store.checkpoints.later_saves import name_receipt
 from dsm_native._store.checkpoints.live_objects import LiveObjects
 from dsm_native._store.checkpoints.losses import read_losses
 from dsm_native._store.checkpoints.pending import find_pending, identify_base
+from dsm_native._store.checkpoints.permits import is_permit_valid, name_permit
 from dsm_native._store.checkpoints.read_ahead import read_ahead
 from dsm_native._store.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native._store.checkpoints.set_aside import record_source
@@ -82,14 +82,6 @@ def _may_read_ahead(reader: FrameReader, size: int) -> bool:
     return size >= READ_AHEAD_BYTES_MIN and reader.is_file and os.path.isfile(reader.name)
 
 
-def _is_flushed(reader: FrameReader, entry: Any) -> bool:
-    """Return whether a region is a cache that was flushed for the checkpoint, or after it."""
-    if "backed" not in entry:
-        return False
-    receipt = name_receipt(str(reader.name), reader.file, entry["name"].removeprefix(ENTRIES))
-    return bool(entry.get("flushed")) or os.path.exists(receipt)
-
-
 class Loader:
     """Fills a new, empty cluster from a chain of files, starting with the newest."""
 
@@ -110,6 +102,7 @@ class Loader:
         self._image = ImageRestorer()
         self._end: Any = None  # the newest file's last frame
         self._caches: dict[int, tuple[bool, bool, float]] = {}  # see `Reloader.add_cache`
+        self._permits: dict[str, str] = {}  # see `resume_caches`
         self._shift = 0.0  # seconds to add to a saved time of the monotonic clock
         self._saved_at = 0.0
         if "monotonic" in self.header:
@@ -152,7 +145,8 @@ class Loader:
         self._reloader.raise_generations(self._generations)
         arrays.finish()
         if "monotonic" in self.header:  # else it holds no caches
-            resume_caches(handle, self._shift, self.header["format"], self._caches.keys())
+            ready = self._caches.keys()
+            resume_caches(handle, self._shift, self.header["format"], ready, self._permits)
         if self.header["format"] >= 3:
             self._resume_work(self._readers[0])
         for stripe, unnamed in self._losses.items():  # or lost keys would appear to be absent
@@ -250,8 +244,7 @@ class Loader:
                 index, _, _ = self._handle.open_region(name, replicas, pickles, True)
             if index != number:
                 raise reader.damaged(f"two regions are named {name!r}")
-            # The backing store of a flushed cache may have newer values than the checkpoint.
-            self._replica_counts.append(SKIPPED if _is_flushed(reader, entry) else replicas)
+            self._replica_counts.append(replicas if self._admit_region(reader, entry) else SKIPPED)
             if "shift" in entry:
                 shift = reader.field(entry, "shift", float) + self._shift
                 backed = reader.field(entry, "backed", bool)
@@ -261,6 +254,23 @@ class Loader:
         self._reloader = Reloader(self._handle, self._replica_counts)
         for number, settings in self._caches.items():
             self._reloader.add_cache(number, *settings)
+
+    def _admit_region(self, reader: FrameReader, entry: Any) -> bool:
+        """Return False for a write-back cache whose backing store may have newer values."""
+        if "flushed" not in entry:
+            return True
+        cache = entry["name"].removeprefix(ENTRIES)
+        self._permits[cache] = name_permit(str(reader.name), reader.file, cache)
+        if entry["flushed"]:
+            return False
+        if not (is_valid := is_permit_valid(self._permits[cache])):
+            warn(
+                "the unsaved values of write-back cache %r were not restored from %s, because its "
+                "backing store may have newer ones; only the newest checkpoint in the cluster's "
+                "own directory restores them, unless it was copied or moved",
+                cache, reader.name,
+            )  # fmt: skip
+        return is_valid
 
     def _create_replicated(
         self, reader: FrameReader, entry: Any, name: str, replicas: int, pickles: bool

@@ -74,8 +74,13 @@ cdef extern from "<sys/stat.h>" nogil:
         AT_FDCWD
         AT_STATX_FORCE_SYNC
         STATX_BASIC_STATS
+        STATX_BTIME
+    struct statx_timestamp:
+        long long tv_sec
+        unsigned tv_nsec
     struct struct_statx "statx":
-        pass
+        unsigned stx_mask
+        statx_timestamp stx_btime
     int statx(int folder, const char *path, int flags, unsigned mask, struct_statx *result)
 
 
@@ -259,6 +264,19 @@ def open_memfd(str name not None):
 def is_on_nfs(str path not None, device):
     """Return whether a file is on NFS. `device` is the file's `st_dev`."""
     return read_file_system_type(path, device) == 0x6969
+
+
+def read_birth_time(str path not None):
+    """Return when a file was created, in nanoseconds, or 0 if the system does not report that."""
+    cdef struct_statx result
+    cdef bytes encoded = PyUnicode_EncodeFSDefault(path)
+    cdef const char *name = encoded
+    cdef int status
+    with nogil:
+        status = statx(AT_FDCWD, name, 0, STATX_BTIME, &result)
+    if status < 0 or not result.stx_mask & STATX_BTIME:
+        return 0
+    return result.stx_btime.tv_sec * 1_000_000_000 + result.stx_btime.tv_nsec
 
 
 def fetch_status(str path not None):

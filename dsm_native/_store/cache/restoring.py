@@ -13,7 +13,7 @@ import contextlib
 import math
 import pickle
 import struct
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import EXPIRING, SAVED_REGIONS
@@ -36,7 +36,7 @@ from dsm_native._store.cache.contents import (
     lookup,
 )
 from dsm_native._store.cache.contents import open_write_back as open_write_back  # for the hook
-from dsm_native._store.checkpoints.write_back import expose
+from dsm_native._store.checkpoints.write_back import declare_store, expose
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, StoreFullError
 
@@ -60,12 +60,12 @@ class Saved(NamedTuple):
     wrapped: bool = False
 
 
-def describe_cache(handle: Handle, region: str, flushed: Container[str]) -> dict[str, Any]:
+def describe_cache(handle: Handle, region: str, flushed: Mapping[str, bool]) -> dict[str, Any]:
     """Return the settings that a restore needs before it loads the entries of a cache."""
     with contextlib.suppress(CorruptError):  # a loss must not stop checkpoints
         backed = lookup(handle, BACKED, name := region.removeprefix(ENTRIES), False)
         settings = {"backed": bool(backed), "shift": clock_shift(handle)}
-        return settings | ({"flushed": True} if name in flushed else {})
+        return settings | ({"flushed": flushed[name]} if name in flushed else {})
     return {}
 
 
@@ -85,7 +85,9 @@ def allow_eviction(handle: Handle, marked: list[str]) -> None:
             CacheCore(handle, name, region._index, replicas, False, True, restoring=True)
 
 
-def resume_caches(handle: Handle, shift: float, file_format: int, ready: Container[int]) -> None:
+def resume_caches(
+    handle: Handle, shift: float, file_format: int, ready: Container[int], permits: dict[str, str]
+) -> None:
     """Prepare the caches of a cluster that was just filled and that no process uses yet.
 
     Values expire when they would have by the wall clock. Entries that a backing store has, or that
@@ -96,16 +98,19 @@ def resume_caches(handle: Handle, shift: float, file_format: int, ready: Contain
         shift: Seconds to add to the saved times of the monotonic clock.
         file_format: The format number of the checkpoint.
         ready: The numbers of the regions whose entries have tickets already.
+        permits: By its name, the permit of each cache that the checkpoint does not exempt, or "".
     """
     if names := cache_names(handle):
         cached_region(handle, CLOCK)["shift"] = clock_shift(handle) + shift
     for name in names:
         if file_format == 1:
             _migrate_bound(handle, name)
-        _resume(handle, name, file_format, ready)
+        _resume(handle, name, file_format, ready, permits.get(name))
 
 
-def _resume(handle: Handle, name: str, file_format: int, ready: Container[int]) -> None:
+def _resume(
+    handle: Handle, name: str, file_format: int, ready: Container[int], permit: str | None
+) -> None:
     entries = Entries(handle, name)
     backed = lookup(handle, BACKED, name, False)
     writes_back = FAILURES + name in handle.region_numbers()
@@ -120,8 +125,9 @@ def _resume(handle: Handle, name: str, file_format: int, ready: Container[int]) 
             _resume_entry(entries, key, saved, backed)
     if marks is not None:
         _clear(marks)
+        declare_store(handle, name, is_exempt=permit is None)  # until a process opens the cache
         if entries._dirty_count():  # a crash would restore them again
-            expose(handle, name)
+            expose(handle, name, permit or "")
     if bound := lookup(handle, BOUNDS, name):
         entries._set_bound(*bound)
         entries._trim()

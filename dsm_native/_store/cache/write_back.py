@@ -188,13 +188,13 @@ class WriteBackCache(Cache[Key, Value]):
 
         serve_request(self._handle, self.name, self._flush_in_background)
         if checkpoints.is_requested(self._handle, self.name) or (
-            self._awaits_flush() and not has_refusals(self)
+            self._is_exposed() and not has_refusals(self)
         ):
             self._flush_in_background(FLUSH_S)
         elif self._dirty_tickets(self._settings.flush_delay, 1):
             refusals = len(self._failures)
             self._run_saving(0, save)
-            if len(self._failures) < refusals and self._awaits_flush():  # an outage has ended
+            if len(self._failures) < refusals and self._is_exposed():  # an outage has ended
                 self._flush_in_background(FLUSH_S)
 
     def _save_expired(self, key: Any) -> None:
@@ -237,27 +237,23 @@ class WriteBackCache(Cache[Key, Value]):
         return {key: entry for key in self._keys_of(tickets) if (entry := self._entry(key)).dirty}
 
     def _is_exposed(self) -> bool:
-        return checkpoints.is_exposed(self._handle, self.name)
-
-    def _awaits_flush(self) -> bool:
-        """Return whether a checkpoint holds unsaved values, which a complete flush supersedes."""
-        return self._is_exposed() or bool(checkpoints.read_receipts(self._handle, self.name)[0])
+        return bool(checkpoints.list_permits(self._handle, self.name))
 
     def _checkpoint_if_exposed(self) -> None:
-        """Replace a checkpoint that has older unsaved values than the caller has read."""
-        if self._is_exposed():
+        """Replace the checkpoints that have older unsaved values than the caller has read."""
+        if permits := checkpoints.list_permits(self._handle, self.name):
             # The periodic checkpoints report a failure. Values then need the backing store most.
             with contextlib.suppress(DSMError, OSError):
                 schedule.save_if_scheduled(self._handle, final=False, flushes=False)
+            checkpoints.withdraw(self._handle, self.name, permits)
 
     def _save_all(self, end: float) -> _Unsaved:
         """Save all dirty entries with the saving lock held. This answers a checkpoint's request."""
         token = checkpoints.start_flush(self._handle, self.name)
-        receipts = checkpoints.read_receipts(self._handle, self.name)
         unsaved = self._save(self._dirty_tickets(), end)
-        if not unsaved.count:
-            checkpoints.issue_receipts(self._handle, self.name, *receipts)
         checkpoints.finish_flush(self._handle, self.name, token, not unsaved.count)
+        if not unsaved.count:  # other programs may change the saved rows
+            self._checkpoint_if_exposed()
         return unsaved
 
     def _save(self, tickets: list[int], end: float = math.inf) -> _Unsaved:

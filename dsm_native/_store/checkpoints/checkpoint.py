@@ -37,9 +37,9 @@ from dsm_native._store.checkpoints.losses import describe_losses, find_losses
 from dsm_native._store.checkpoints.sizing import review_need
 from dsm_native._store.checkpoints.write_back import (
     list_flushed,
-    order_receipts,
-    request_flushes,
+    require_flushes,
     save_skipped,
+    setting_point,
 )
 from dsm_native._store.regions.consensus_transaction import DECISIONS, held
 from dsm_native._store.sync.channel_numbers import describe_log
@@ -85,7 +85,7 @@ REGIONS_PER_FRAME = 300  # fits even with the longest names
 POINT_TRIES = 20  # snapshot points that may coincide with a repair
 
 
-def region_table(handle: Handle, flushed: set[str]) -> list[dict[str, Any]]:
+def region_table(handle: Handle, flushed: dict[str, bool]) -> list[dict[str, Any]]:
     """Describe all regions in order of creation. `flushed` is a result of `list_flushed`.
 
     Internal regions are listed too. Of those, only caches and the first replica of each replicated
@@ -240,7 +240,7 @@ def write_checkpoint(
     """Write the frames of one file. The caller starts and ends the snapshot.
 
     With `extents`, the file can also be the base of another process's small delta. `path` is the
-    absolute path of a file in a checkpoint directory.
+    path that the file of a scheduled checkpoint will have.
 
     Returns:
         The file's identity, the offset of its state frames, and the report without `seconds`.
@@ -250,14 +250,12 @@ def write_checkpoint(
     try:
         header = _build_header(handle, cut, before, number)
         writer.add_text(BEGIN, header)
-        flushed = list_flushed(handle, exposes_others=True)
         arrays = ArraysSaver(handle, before.arrays if before else {})
         catch_up(handle)  # do most of this before array writers are paused
         base = before.summary if before else {}
         image = ImageSaver(handle, cut, base, history, extents, is_final)
-        arrays.open(cut, writer, partial(set_point, handle, cut, before))
-        if path:
-            order_receipts(handle, flushed, path, writer.file)
+        with setting_point(handle, path, writer.file, is_final) as flushed:
+            arrays.open(cut, writer, partial(set_point, handle, cut, before))
         table = region_table(handle, flushed)
         for start in range(0, len(table), REGIONS_PER_FRAME):
             writer.add_text(REGIONS, table[start : start + REGIONS_PER_FRAME])
@@ -329,7 +327,7 @@ def write_to_stream(file: Any, buffer: Any) -> None:
 def stream_checkpoint(handle: Handle, file: Any, timeout: float | None) -> CheckpointReport:
     """Write a full checkpoint to an object with `write(bytes)`. See `Cluster.checkpoint`."""
     started = time.perf_counter()
-    request_flushes(handle, waits=True, insists=True)
+    require_flushes(handle)
     cut = Cut(handle)
     cut.begin(timeout)
     try:

@@ -3,7 +3,7 @@
     00000007.full     a full checkpoint
     00000008.delta    the changes since the previous checkpoint
     00000008.json     the manifest: the files of checkpoint 8, oldest first, with their sizes
-    *.saved           the receipts of write-back caches (later_saves.py)
+    *.unsaved         the permits of write-back caches (permits.py)
     lock              locked with flock by the one process that writes to the directory
 
 A checkpoint is written under a new name and synced. Renaming its manifest commits it. The files of
@@ -59,8 +59,8 @@ from dsm_native._store.checkpoints.frames import (
     begin_of,
     check_format,
 )
-from dsm_native._store.checkpoints.later_saves import RECEIPT
 from dsm_native._store.checkpoints.latest import Latest, is_schedule_directory, write_latest
+from dsm_native._store.checkpoints.permits import PERMIT
 from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
 GENERATIONS = 2
@@ -437,7 +437,7 @@ def sweep(path: str, spared: Collection[str] = ()) -> None:
         return
     # Remove manifests first, so that none refers to a missing file.
     for name in sorted(os.listdir(path), key=lambda name: (not MANIFEST.fullmatch(name), name)):
-        subject = receipt[1] if (receipt := RECEIPT.fullmatch(name)) else name
+        subject = permit[1] if (permit := PERMIT.fullmatch(name)) else name
         if CHECKPOINT_FILE.fullmatch(subject) and subject not in retained:
             with contextlib.suppress(OSError):  # the checkpoint is committed, so ignore failures
                 os.unlink(os.path.join(path, name))
@@ -493,11 +493,13 @@ def write_generation(
     is_final: bool = False,
     user: int = 0,
     check: Callable[[], None] = lambda: None,
+    home: str | None = None,
 ) -> tuple[Manifest, CheckpointReport]:
     """Write and commit the next checkpoint, inside `writing`. No earlier one is removed.
 
     Its files belong to `user` from the start, whose processes read them without the lock.
-    `check` runs before the commit, and may raise an error to prevent it.
+    `check` runs before the commit, and may raise an error to prevent it. `home` is the directory
+    to which the caller moves a scheduled checkpoint, and "" for an explicit one.
     """
     _refuse_newer_format(path)
     cluster = f"{cut.identity[0]:016x}"
@@ -514,7 +516,7 @@ def write_generation(
         with _opening_extents(path, files, handle.stripes) as extents:
             written, state_offset, report = write_checkpoint(
                 handle, cut, file.write, before, number, True, history, is_final, extents,
-                os.path.abspath(target),
+                "" if home == "" else os.path.join(home or path, name),
             )  # fmt: skip
         cut.end()  # release the snapshot before the slow sync
         file.sync()

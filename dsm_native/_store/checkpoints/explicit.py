@@ -18,7 +18,7 @@ from dsm_native._store.checkpoints.ownership import (
 from dsm_native._store.checkpoints.pending import protect_pending
 from dsm_native._store.checkpoints.replacement import protect_backup
 from dsm_native._store.checkpoints.set_aside import sweep_own
-from dsm_native._store.checkpoints.write_back import request_flushes
+from dsm_native._store.checkpoints.write_back import require_flushes
 
 
 def write_explicit(
@@ -26,14 +26,14 @@ def write_explicit(
 ) -> CheckpointReport:
     """Write a checkpoint, and spare the cluster that has claimed the directory."""
     started = time.perf_counter()
-    request_flushes(handle, waits=True, insists=True)
+    require_flushes(handle)
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
         user = find_recipient(handle, path) if read_claim(path) else 0
         if user:
             finishing.callback(pass_to_user, handle, path)
         protect_pending(handle, path)
         protect_backup(handle, path)
-        manifest, report = write_generation(handle, cut, path, full, False, user)
+        manifest, report = write_generation(handle, cut, path, full, False, user, home="")
         if is_claimed_by_other(handle.name, path):
             sweep_own(handle, path, manifest)
         else:

@@ -149,7 +149,7 @@ def fill_empty(handle: Handle, cut: Cut, path: str, is_final: bool) -> bool:
     create_for_user(handle, path, draft)
     try:
         user = find_recipient(handle, path)
-        manifest, _ = write_generation(handle, cut, draft, True, is_final, user)
+        manifest, _ = write_generation(handle, cut, draft, True, is_final, user, home=path)
         refuse_if_superseded(handle, path)
         if not is_vacant(descriptor, path):
             return False

@@ -41,7 +41,7 @@ from dsm_native._store.checkpoints.replacement import (
     may_get_backup,
 )
 from dsm_native._store.checkpoints.set_aside import sweep_own
-from dsm_native._store.checkpoints.write_back import ending_exposure, request_flushes
+from dsm_native._store.checkpoints.write_back import request_flushes
 from dsm_native._store.sync.channel_numbers import seal_log
 from dsm_native.exceptions import ClosedError, CorruptError
 
@@ -60,7 +60,8 @@ def save(
     Args:
         final: Whether no later attempt follows.
         restores: Whether the cluster's next start would be restored from the directory.
-        flushes: Whether to ask for a flush of the write-back caches. Only their savers do not.
+        flushes: Whether to ask for a flush of the write-back caches. Only their savers do not,
+            and they get a new checkpoint even if nothing has changed.
     """
     if flushes:
         request_flushes(handle, waits=not final)
@@ -70,7 +71,7 @@ def save(
         with contextlib.suppress(SupersededError):
             chosen = divert_if_superseded(handle, path)
             check = partial(refuse_if_superseded, handle, path) if chosen == path else lambda: None
-            if _try_to_save(handle, chosen, requested_at, timeout, restores, check):
+            if _try_to_save(handle, chosen, requested_at, timeout, restores, check, not flushes):
                 return
 
 
@@ -81,6 +82,7 @@ def _try_to_save(
     timeout: float | None,
     restores: bool,
     check: Callable[[], None],
+    is_forced: bool,
 ) -> bool:
     """Return False if a backup has arrived meanwhile. Only a final save has a `timeout`.
 
@@ -104,9 +106,8 @@ def _try_to_save(
             is_own = last is not None and last.cluster == f"{cut.identity[0]:016x}"
             if last and is_own and read_header(path, last)["monotonic"] > requested_at:
                 return True
-        if not is_current(handle, cut, path, final):
-            with ending_exposure(handle):
-                manifest, _ = write_generation(handle, cut, path, False, final, user, check)
+        if is_forced or not is_current(handle, cut, path, final):
+            manifest, _ = write_generation(handle, cut, path, False, final, user, check)
             sweep_own(handle, path, manifest)
         remove_pending(path)
     return True

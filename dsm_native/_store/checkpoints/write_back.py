@@ -1,18 +1,19 @@
 """Keeps a restore from writing an old value of a write-back cache over a newer one in its store.
 
-1. A checkpoint first asks each cache's users to flush it. If they succeed, the cache is *flushed*:
-   its dirty entries are concurrent with the checkpoint, and a restore skips them. That also holds
-   for a stream and for a backup, which can learn nothing about later saves. The checkpoint may
-   hold writes that followed those entries, so it waits for a second flush before it ends.
-2. Otherwise, as during an outage of the backing store, a restore must save the dirty entries. The
-   cache is then *exposed*: each of its saves is preceded by a checkpoint in the schedule's
-   directory, so the backing store is never ahead of that directory. The first checkpoint there in
-   which the cache is flushed ends this state.
-3. That leaves explicit checkpoints, and periodic ones that cannot be replaced. The next complete
-   flush puts a receipt beside each of them (later_saves.py), and a restore then skips the entries.
+A restore loads a cache's dirty entries only with a valid permit (permits.py), and each permit is
+withdrawn before the backing store can get a newer value.
 
-A cache is marked as exposed before the snapshot point, and a saver reads its entries before that
-mark. A saver that misses the mark therefore saves nothing newer than the checkpoint. A kill can
+1. A checkpoint first asks each cache's users to flush it. If they succeed, the cache is *flushed*:
+   its dirty entries are concurrent with the checkpoint, and a restore skips them. The checkpoint
+   may hold writes that followed those entries, so it waits for a second flush before it ends. A
+   final checkpoint cannot wait, so its flushed caches are those without dirty entries.
+2. Otherwise, as during an outage of the backing store, an explicit checkpoint fails. A scheduled
+   one creates a permit. The cache is *exposed* while the cluster lists any permit for it.
+3. Before each save of an exposed cache, the saver takes a scheduled checkpoint if it can, and
+   withdraws the earlier permits. A checkpoint in which the cache is flushed creates no new one.
+
+A permit is created and listed before the snapshot point, and a saver reads its entries before that
+list. A saver that misses a permit therefore saves nothing newer than its checkpoint. A kill can
 only leave a cache unflushed or exposed for longer.
 
 The state of a cache's flush is one of these:
@@ -38,11 +39,12 @@ from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.hooks import resolve
-from dsm_native._native.lifetime import header, limits
-from dsm_native._store.checkpoints.later_saves import create_receipt, has_checkpoint, name_receipt
+from dsm_native._native.lifetime import limits
+from dsm_native._store.checkpoints.permits import create_permit, name_permit, withdraw_permit
 from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import (
     CorruptError,
+    DSMError,
     KeyNotFoundError,
     LimitError,
     StoreFullError,
@@ -55,8 +57,7 @@ if TYPE_CHECKING:
 ANSWER_S = 3.0  # each user of a cache checks for requests at least once a second
 TAKEN, FLUSHED, EXEMPT = "taken", "flushed", "exempt"
 _STATES = OWN_REGIONS + "write-back"  # the name of a cache -> the state of its flush
-_EXPOSED = "\0exposed:"  # followed by the name of a cache, as a key of that region
-_RECEIPTS = "\0receipts:"  # likewise, for the paths that the cache's next flush creates
+_PERMITS = "\0permits:"  # followed by the name of a cache, as a key of that region
 _POLL_S = 0.002
 # By the name of a cache: has this process's saver check for requests at once.
 WAKERS: HandleSlot[Callable[[], None]] = HandleSlot()
@@ -80,12 +81,27 @@ def _write(handle: Handle, key: str, value: object, if_version: int | None = Non
     return 0
 
 
-def _delete(handle: Handle, key: str, if_version: int | None = None) -> None:
+def _delete(handle: Handle, key: str, if_version: int | None = None) -> bool:
     with _tolerating:
         cached_region(handle, _STATES).delete(key, if_version=if_version)
+        return True
+    return False
 
 
 # ---- the process that takes a checkpoint --------------------------------------------------------
+
+
+def _change_permits(handle: Handle, name: str, change: Callable[[set[bytes]], set[bytes]]) -> bool:
+    """Replace the list of a cache's permits atomically. Return False if it cannot be stored."""
+    while True:
+        paths, version = _read(handle, key := _PERMITS + name)
+        if changed := change({*(paths or ())}):
+            if _write(handle, key, tuple(changed), version):
+                return True
+        elif not version or _delete(handle, key, version):
+            return True
+        if _read(handle, key)[1] == version:
+            return False
 
 
 def _list_caches(handle: Handle) -> list[Any]:
@@ -106,82 +122,113 @@ def _is_flushed(handle: Handle, cache: CacheCore) -> bool:
     return bool(_read(handle, cache.name)[0] == FLUSHED)
 
 
-def request_flushes(handle: Handle, *, waits: bool, insists: bool = False) -> None:
-    """Ask for the saves that a checkpoint needs. Every checkpoint starts with this call.
+def request_flushes(handle: Handle, *, waits: bool) -> None:
+    """Before a scheduled checkpoint, ask for flushes. With `waits`, wait for a limited time."""
+    _request(handle, caches := _list_caches(handle), False)
+    _await_answers(handle, caches, waits, False)
 
-    Args:
-        handle: The cluster.
-        waits: Whether to wait for the answers, for a limited time.
-        insists: Whether to retry refused values too, and to wait longer for a slow backing store.
+
+def require_flushes(handle: Handle) -> None:
+    """Before an explicit checkpoint, have refused values retried too, and wait for longer.
+
+    Raises:
+        DSMError: If a cache has not been flushed.
     """
-    _request(handle, caches := _list_caches(handle), insists)
-    _await_answers(handle, caches, waits, insists)
+    _request(handle, caches := _list_caches(handle), True)
+    for cache in _await_answers(handle, caches, True, True):
+        if count := cache._dirty_count():
+            cause = (
+                "its backing store has refused some"
+                if cache._has_refusals()
+                else "no process has saved them in time"
+            )
+            raise DSMError(
+                f"cannot take a checkpoint: write-back cache {cache.name!r} has {count} unsaved "
+                f"values, and {cause}. A restore could write them over newer ones. Nothing was "
+                "written; retry once the cache's flush() succeeds"
+            )
 
 
 def _request(handle: Handle, caches: list[Any], insists: bool) -> None:
     for cache in caches:
         state = _read(handle, cache.name)[0]
-        if type(state) is float or (state == FLUSHED and not cache._dirty_count()):
+        if (type(state) is float and not insists) or (
+            state == FLUSHED and not cache._dirty_count()
+        ):
             continue
         is_due = insists or not cache._has_refusals()
         if not (is_due and _write(handle, cache.name, time.monotonic())) and state:
             _delete(handle, cache.name)  # this needs no free memory
 
 
-def _await_answers(handle: Handle, caches: list[Any], waits: bool, insists: bool) -> None:
+def _await_answers(handle: Handle, caches: list[Any], waits: bool, insists: bool) -> list[Any]:
+    """Return the caches that have not been flushed."""
     for cache in caches:
         if waits and (wake := WAKERS.peek(handle, cache.name)) and is_requested(handle, cache.name):
             wake()
     taken_until = time.monotonic() + ANSWER_S + limits.CACHES_S * insists
-    for cache in caches:
-        while not _is_flushed(handle, cache) and waits and (state := _read(handle, cache.name)[0]):
+
+    def await_answer(cache: CacheCore) -> bool:
+        while not _is_flushed(handle, cache):
+            if not (state := waits and _read(handle, cache.name)[0]):
+                return False
             if time.monotonic() > (state + ANSWER_S if type(state) is float else taken_until):
-                break
+                return False
             sleep(_POLL_S)
+        return True
+
+    return [cache for cache in caches if not await_answer(cache)]
 
 
-def list_flushed(handle: Handle, *, exposes_others: bool = False) -> set[str]:
-    """Return the names of the flushed caches. Call this before the snapshot point is set."""
-    flushed = set()
-    for cache in _list_caches(handle):
-        if _read(handle, cache.name)[0] == FLUSHED:
-            flushed.add(cache.name)
-        elif exposes_others:
-            expose(handle, cache.name)
-    return flushed
+def list_flushed(handle: Handle) -> dict[str, bool]:
+    """Return whether each cache that is not exempt is flushed, by its name."""
+    return {one.name: _read(handle, one.name)[0] == FLUSHED for one in _list_caches(handle)}
 
 
-def order_receipts(handle: Handle, flushed: set[str], file: str, identity: int) -> None:
-    """After the snapshot point, order the receipts of the caches that a restore would not skip."""
-    for cache in _list_caches(handle):
-        if cache.name not in flushed:
-            earlier = map(os.fsdecode, _read(handle, _RECEIPTS + cache.name)[0] or ())
-            paths = [*filter(has_checkpoint, earlier), name_receipt(file, identity, cache.name)]
-            _write(handle, _RECEIPTS + cache.name, tuple(map(os.fsencode, paths)))
+@contextlib.contextmanager
+def setting_point(
+    handle: Handle, file: str, identity: int, is_final: bool
+) -> Iterator[dict[str, bool]]:
+    """Enclose the snapshot point. Yield what `list_flushed` is for the checkpoint after the block.
+
+    Args:
+        handle: The cluster.
+        file: The path that a scheduled checkpoint will have, or "" after `require_flushes`.
+        identity: That of the checkpoint's file.
+        is_final: Whether no flush can follow.
+    """
+    flushed = {name: is_flushed or not file for name, is_flushed in list_flushed(handle).items()}
+    names = [name for name in flushed if is_final or not flushed[name]]
+    permits = {name: name_permit(file, identity, name) for name in names}
+    for name, permit in permits.items():
+        create_permit(permit)
+        expose(handle, name, permit)
+    yield flushed
+    for cache in _list_caches(handle) if is_final else ():
+        if flushed.get(cache.name) and cache._dirty_count():
+            flushed[cache.name] = False
+            _request(handle, [cache], False)  # or the next checkpoint would skip those entries
+        elif flushed.get(cache.name):
+            withdraw(handle, cache.name, (os.fsencode(permits[cache.name]),))
 
 
-def save_skipped(handle: Handle, flushed: set[str]) -> None:
+def save_skipped(handle: Handle, flushed: dict[str, bool]) -> None:
     """After the snapshot point, have the entries saved that a restore would skip."""
     # The saver of an exposed cache takes a checkpoint first, so it cannot answer during this one.
-    names = {name for name in flushed if not is_exposed(handle, name)}
+    names = {name for name in flushed if flushed[name] and not list_permits(handle, name)}
     caches = [cache for cache in _list_caches(handle) if cache.name in names]
     _request(handle, caches, False)
     _await_answers(handle, caches, True, False)
 
 
-def expose(handle: Handle, name: str) -> None:
-    """Note that a checkpoint may hold unsaved values of a cache."""
-    _write(handle, _EXPOSED + name, True)
+def expose(handle: Handle, name: str, permit: str) -> None:
+    """List a permit for the cache's savers, or else withdraw it. An earlier release's is ""."""
 
+    def add(paths: set[bytes]) -> set[bytes]:
+        return {*filter(os.path.exists, paths), os.fsencode(permit)}
 
-@contextlib.contextmanager
-def ending_exposure(handle: Handle) -> Iterator[None]:
-    """Enclose a checkpoint in the schedule's directory. A cache that it exposes stays exposed."""
-    marks = {name: _read(handle, _EXPOSED + name)[1] for name in list_flushed(handle)}
-    yield
-    for name, version in marks.items():
-        if version:
-            _delete(handle, _EXPOSED + name, version)
+    if not _change_permits(handle, name, add):
+        withdraw_permit(permit)
 
 
 # ---- the processes that use a cache -------------------------------------------------------------
@@ -196,27 +243,17 @@ def declare_store(handle: Handle, name: str, is_exempt: bool) -> None:
         _delete(handle, name, version)
 
 
-def is_exposed(handle: Handle, name: str) -> bool:
-    """Return whether a checkpoint must precede the save of entries that the caller has read."""
-    if not _read(handle, _EXPOSED + name)[0] or _read(handle, name)[0] == EXEMPT:
-        return False
-    with contextlib.suppress(CorruptError, OSError):
-        return header.read(handle.descriptor, "schedule") > 0
-    return False
+def list_permits(handle: Handle, name: str) -> tuple[bytes, ...]:
+    """Return the permits of the checkpoints that may be older than entries that were read."""
+    paths = _read(handle, _PERMITS + name)[0]
+    return paths if paths and _read(handle, name)[0] != EXEMPT else ()
 
 
-def read_receipts(handle: Handle, name: str) -> tuple[tuple[bytes, ...], int]:
-    """Return the receipts that a flush earns if it lists the dirty keys later, and a version."""
-    paths, version = _read(handle, _RECEIPTS + name)
-    return (paths if paths and _read(handle, name)[0] != EXEMPT else ()), version
-
-
-def issue_receipts(handle: Handle, name: str, paths: tuple[bytes, ...], version: int) -> None:
-    """After a complete flush, create the receipts that `read_receipts` has returned."""
-    for path in paths:
-        create_receipt(os.fsdecode(path))
-    if paths:
-        _delete(handle, _RECEIPTS + name, version)
+def withdraw(handle: Handle, name: str, permits: tuple[bytes, ...]) -> None:
+    """Withdraw some permits of a cache."""
+    for permit in permits:
+        withdraw_permit(os.fsdecode(permit))
+    _change_permits(handle, name, lambda paths: paths.difference(permits))
 
 
 def is_requested(handle: Handle, name: str) -> bool:

@@ -1,20 +1,22 @@
 """A restore loses no value of a write-back cache, and writes none over a newer one in its store.
 
-A copy of the checkpoint directory stands for what a power failure would leave.
+A restore from the directory of a running cluster stands for a start after a power failure.
 """
 
 from __future__ import annotations
 
 import io
+import os
 import shutil
 import threading
+from pathlib import Path
 
 import pytest
-from processes import await_removal, eventually
+from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._store.cache import write_back
-from dsm_native._store.checkpoints import schedule
+from dsm_native._store.checkpoints import checkpoint, schedule
 from dsm_native._store.checkpoints import write_back as checkpoints
 
 
@@ -49,6 +51,11 @@ def _quick_savers(monkeypatch):
 
 
 @pytest.fixture
+def _no_savers(monkeypatch):
+    monkeypatch.setattr(write_back.WriteBackCache, "_save_due", lambda _cache: None)
+
+
+@pytest.fixture
 def service(name, tmp_path):
     settings = {"data_dir": tmp_path / "data", "checkpoint_interval": 600}
     with dsm.open(name, nodes=1, stripes=2, **settings) as cluster:
@@ -63,15 +70,18 @@ def save_periodically(cluster):
     schedule.save_if_scheduled(cluster._handle, final=False)
 
 
-def crash(cluster, folder):
-    source = cluster.stats()["checkpoints"]["directory"]
-    return shutil.copytree(source, folder / f"crash {len(list(folder.iterdir()))}")
+def locate(cluster):
+    return Path(cluster.stats()["checkpoints"]["directory"])
 
 
-def recover(source, rows):
+def crash(cluster):
+    return dsm.restore(locate(cluster))
+
+
+def recover(restored, rows):
     """Return the rows of a database after a restored cluster has used it."""
-    with dsm.restore(source) as cluster:
-        open_cache(cluster, database := Database(rows)).flush()
+    with restored:
+        open_cache(restored, database := Database(rows)).flush()
     return database.rows
 
 
@@ -93,7 +103,7 @@ def test_checkpoint_saves_first_and_restores_no_concurrent_write(service, tmp_pa
     database.after_save = lambda: cache.update(next(later))
     if kind == "periodic":
         save_periodically(service)
-        source = crash(service, tmp_path)
+        source = shutil.copytree(locate(service), tmp_path / "copy")
     else:
         service.checkpoint(source := tmp_path / "base" if kind == "directory" else io.BytesIO())
     # A write between the flush and the snapshot point is saved too. A later one is not.
@@ -104,49 +114,95 @@ def test_checkpoint_saves_first_and_restores_no_concurrent_write(service, tmp_pa
     del cache["bob"]
     cache.flush()
     source = io.BytesIO(source.getvalue()) if kind == "stream" else source
-    assert recover(source, database.rows) == {"ada": 250, "eve": 3}
+    assert recover(dsm.restore(source), database.rows) == {"ada": 250, "eve": 3}
 
 
+@pytest.mark.usefixtures("_no_savers")
 @pytest.mark.parametrize("is_final", [False, True])
 @pytest.mark.parametrize("how", ["flush", "expiry"])
-def test_crash_at_any_time_after_an_outage_retains_the_newest(service, tmp_path, how, is_final):
+def test_crash_at_any_time_after_an_outage_retains_the_newest(service, how, is_final):
     cache = open_cache(service, database := Database())
     refuse(cache, database, ada=100, bob=1)
     schedule.save_if_scheduled(service._handle, final=is_final)
-    crashes = [(crash(service, tmp_path), {}, 100)]
+    crashes = [(crash(service), {}, 100)]
 
-    database.after_save = lambda: crashes.append((crash(service, tmp_path), {**database.rows}, 250))
-    with cache._maintenance.guard:  # the background saves nothing meanwhile
-        database.is_down = False
-        cache.put("ada", 250, ttl=1e-9 if how == "expiry" else None)
-        assert cache.flush() == {} if how == "flush" else cache["ada"] == 250
-        database.after_save = lambda: None
+    database.after_save = lambda: crashes.append((crash(service), {**database.rows}, 250))
+    database.is_down = False
+    cache.put("ada", 250, ttl=1e-9 if how == "expiry" else None)
+    assert cache.flush() == {} if how == "flush" else cache["ada"] == 250
+    database.after_save = lambda: None
     assert len(crashes) == 2
-    for source, rows, amount in crashes:
-        assert recover(source, rows) == {"ada": amount, "bob": 1}
+    for restored, rows, amount in crashes:
+        assert recover(restored, rows) == {"ada": amount, "bob": 1}
 
 
-@pytest.mark.parametrize("how", ["flush", "background"])
-def test_backup_of_an_outage_restores_its_values_until_they_are_saved(tmp_path, how):
+@pytest.mark.parametrize("kind", ["directory", "stream"])
+def test_explicit_checkpoint_raises_while_a_value_cannot_be_saved(tmp_path, kind):
+    target = tmp_path / "backup" if kind == "directory" else io.BytesIO()
     with dsm.Cluster(1, stripes=2) as cluster:
-        database, delay = Database(), 600 if how == "flush" else 0.01
-        cache = cluster.cache("balances", store=database, write="back", flush_delay=delay)
-        refuse(cache, database, ada=100, bob=1)
-        cluster.checkpoint(backup := tmp_path / "backup")
-        assert recover(backup, {}) == {"ada": 100, "bob": 1}
-        cache.update(ada=250, bob=2)
+        refuse(open_cache(cluster, database := Database()), database, ada=100, bob=1)
+        with pytest.raises(dsm.DSMError, match="'balances' has 2 unsaved values.* refused"):
+            cluster.checkpoint(target)
+        assert not (target.exists() if kind == "directory" else target.getvalue())
         database.is_down = False
-        if how == "flush":
-            cache.flush()
-        eventually(lambda: list(backup.glob("*.saved")), "the backup has a receipt")
-        assert recover(backup, database.rows) == {"ada": 250, "bob": 2}
-
-        for _ in range(2):
-            cluster.checkpoint(backup, full=True)
-        assert not list(backup.glob("*.saved"))
+        cluster.checkpoint(target)
+        assert database.rows == {"ada": 100, "bob": 1}
 
 
-def test_restart_after_failed_checkpoints_retains_the_newest(service, tmp_path, monkeypatch):
+@pytest.mark.parametrize("kind", ["copy", "links", "move", "copy in place", "stream", "previous"])
+def test_backup_of_an_outage_overwrites_no_newer_value(service, tmp_path, caplog, kind):
+    refuse(cache := open_cache(service, database := Database()), database, ada=100)
+    schedule.save_if_scheduled(service._handle, final=False, flushes=False)
+    folder, source = locate(service), tmp_path / "backup"
+    newest = max([*folder.glob("*.full"), *folder.glob("*.delta")]).name
+    if kind == "move":
+        folder.rename(source)
+    else:
+        shutil.copytree(folder, source, copy_function=os.link if kind == "links" else shutil.copy2)
+    database.is_down, cache["ada"] = False, 250
+    cache.flush()
+    if kind == "copy in place":
+        for permit in source.glob("*.unsaved"):
+            shutil.copy2(permit, folder)
+    if kind == "stream":
+        source = io.BytesIO((source / newest).read_bytes())
+    elif kind in ("copy in place", "previous"):
+        source = folder / newest
+    assert recover(dsm.restore(source), database.rows) == {"ada": 250}
+    assert "cache 'balances' were not restored" in caplog.text
+
+
+@pytest.mark.usefixtures("_no_savers")
+def test_second_restore_of_an_outage_overwrites_no_newer_value(service):
+    refuse(open_cache(service, database := Database()), database, ada=100)
+    save_periodically(service)
+    with crash(service) as first:
+        (restored := open_cache(first, later := Database())).flush()
+        assert later.rows == {"ada": 100}
+        restored["ada"] = 250
+        restored.flush()
+        assert recover(crash(service), later.rows) == {"ada": 250}
+    database.is_down = False
+
+
+@pytest.mark.usefixtures("_no_savers")
+def test_put_that_races_the_final_checkpoint_is_restored(service, monkeypatch):
+    def put_and_set_point(*arguments):
+        cache["ada"] = service.region("log")["ada"] = 100
+        return set_point(*arguments)
+
+    cache, set_point = open_cache(service, database := Database()), checkpoint.set_point
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint, "set_point", put_and_set_point)
+        schedule.save_if_scheduled(service._handle, final=True)
+    restored = crash(service)
+    assert (restored.region("log")["ada"], recover(restored, {})) == (100, {"ada": 100})
+    cache["ada"] = 250
+    cache.flush()
+    assert recover(crash(service), database.rows) == {"ada": 250}
+
+
+def test_restart_after_failed_checkpoints_retains_the_newest(service, monkeypatch):
     def fail(*_arguments, **_options):
         raise OSError("the disk is full")
 
@@ -157,7 +213,7 @@ def test_restart_after_failed_checkpoints_retains_the_newest(service, tmp_path, 
         patch.setattr(schedule, "save_if_scheduled", fail)
         database.is_down, cache["ada"] = False, 250
         cache.flush()
-        assert recover(crash(service, tmp_path), database.rows) == {"ada": 250}
+        assert recover(crash(service), database.rows) == {"ada": 250}
 
 
 def test_checkpoint_wakes_the_saver_of_its_own_process(service, tmp_path, monkeypatch):
@@ -177,36 +233,37 @@ def test_saves_take_no_checkpoints_once_the_outage_is_over(service):
         cache["ada"] = amount
         cache.flush()
     assert service.stats()["checkpoints"]["saved_at"] == saved_at
-    assert not checkpoints.is_exposed(service._handle, cache.name)
+    assert not [*locate(service).glob("*.unsaved")]
 
 
+@pytest.mark.usefixtures("_no_savers")
 def test_second_crash_after_a_restore_retains_the_newest(service, name, tmp_path):
-    cache = open_cache(service, database := Database())
-    refuse(cache, database, ada=100)
+    refuse(open_cache(service, database := Database()), database, ada=100)
     save_periodically(service)
-    shutil.copytree(tmp_path / "data", tmp_path / "remains")
-    database.is_down = False
+    service._handle.stop()
+    service._handle.unlink()
     service.close()
-    await_removal(name)
-    with dsm.open(name, data_dir=tmp_path / "remains", checkpoint_interval=600) as second:
-        (cache := open_cache(second, database))["ada"] = 250
+    with dsm.open(name, data_dir=tmp_path / "data", checkpoint_interval=600) as second:
+        assert (cache := open_cache(second, database := Database()))["ada"] == 100
+        cache["ada"], crashes = 250, []
+        database.after_save = lambda: crashes.append(crash(second))
         cache.flush()
-        assert recover(crash(second, tmp_path), database.rows) == {"ada": 250}
+        assert recover(*crashes, database.rows) == {"ada": 250}
 
 
+@pytest.mark.usefixtures("_no_savers")
 def test_backlog_of_an_outage_needs_one_checkpoint(service, monkeypatch):
     monkeypatch.setattr(write_back, "BATCH", 2)
     cache = open_cache(service, database := Database())
     refuse(cache, database, **dict.fromkeys("abcdefgh"))
     save_periodically(service)
     database.is_down, saves = False, []
-    with monkeypatch.context() as patch:
-        patch.setattr(schedule, "save_if_scheduled", lambda *_, **__: saves.append(1))
-        cache.flush()
-    assert (len(database.rows), saves) == (8, [1])
+    database.after_save = lambda: saves.append(max(locate(service).glob("*.json")))
+    cache.flush()
+    assert (len(database.rows), len(saves), len({*saves})) == (8, 4, 1)
 
 
-def test_hanging_store_delays_a_checkpoint_only_briefly(service, tmp_path, monkeypatch):
+def test_hanging_store_delays_a_checkpoint_only_briefly(service, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0.05)
     cache = open_cache(service, database := Database())
     database.after_save = (is_released := threading.Event()).wait
@@ -216,17 +273,17 @@ def test_hanging_store_delays_a_checkpoint_only_briefly(service, tmp_path, monke
         eventually(lambda: database.rows, "the save has started")
         cache["ada"] = 2
         save_periodically(service)
-        source = crash(service, tmp_path)
+        source = crash(service)
     finally:
         is_released.set()
     assert recover(source, {"ada": 1}) == {"ada": 2}
 
 
-def test_cache_on_a_region_of_the_same_cluster_loses_nothing(service, tmp_path):
+def test_cache_on_a_region_of_the_same_cluster_loses_nothing(service):
     open_cache(service, rows := service.region("rows"))["ada"] = 1
     save_periodically(service)
     assert not rows  # the checkpoint holds both as of one instant, so it needs no flush
-    with dsm.restore(crash(service, tmp_path)) as cluster:
+    with crash(service) as cluster:
         assert open_cache(cluster, cluster.region("rows"))["ada"] == 1
 
 
