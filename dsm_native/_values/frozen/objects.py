@@ -43,6 +43,18 @@ def prepare(value: Any) -> Any:
     return value
 
 
+def _reduce_column(value: Any) -> Any:
+    """Reduce a pandas column of one Arrow array, which pandas would copy, or return None."""
+    kind = type(value)
+    if kind.__name__ not in ("ArrowExtensionArray", "ArrowStringArray"):
+        return None
+    if kind is not getattr(sys.modules.get("pandas.arrays"), kind.__name__, None):
+        return None
+    column = value.__arrow_array__()
+    create = value.dtype.__from_arrow__ if kind.__name__ == "ArrowStringArray" else kind
+    return (create, (column,)) if column.num_chunks == 1 else None
+
+
 class _Part:
     """Stands in the pickle for a call that returns the part with an index."""
 
@@ -67,6 +79,8 @@ class Splitter(pickle.Pickler):
             self.arrays.append(len(self.parts))
         elif is_astropy_table(value):
             return reduce_astropy_table(value)
+        elif reduced := _reduce_column(value):
+            return reduced
         elif isinstance(value, StandIn):
             call_copying(pickle.dumps, value)  # raises its error
         elif value is _Part or not isinstance(value, type | FunctionType | View):

@@ -64,6 +64,20 @@ def test_a_frame_in_a_dict_is_one_object_with_read_only_columns():
         frames["orders"].iloc[0, 1] = 5
 
 
+@pytest.mark.parametrize("dtype", ["string[pyarrow]", "str", "int64[pyarrow]", "double[pyarrow]"])
+def test_arrow_columns_are_copied_once_and_only_with_their_own_rows(dtype):
+    pandas, pyarrow = pytest.importorskip("pandas", "3"), pytest.importorskip("pyarrow", "22")
+    column = pandas.Series([*range(100_000), None], dtype="Int64").astype(dtype)
+    before = pyarrow.default_memory_pool().total_bytes_allocated()
+    frozen = dsm.freeze(column)
+    assert pyarrow.default_memory_pool().total_bytes_allocated() - before < 10_000
+    assert len(dump_call(frozen)[0]) < 10_000
+    for part in column, column[5:], column[5:9], column[:0], pandas.concat([column, column[:3]]):
+        frozen = dsm.freeze(part)
+        pandas.testing.assert_series_equal(frozen, part)
+        assert frozen.array.__arrow_array__().get_total_buffer_size() < part.nbytes + 5000
+
+
 def test_a_pydantic_model_keeps_its_fields():
     pydantic = pytest.importorskip("pydantic")
 
