@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-import dataclasses
 import io
 import pickle
 import sys
@@ -96,6 +95,8 @@ def _list_compared(key: Any, owner: type) -> list[Any] | None:
     if code.co_filename.startswith("<attrs generated"):
         fields = [one for one in vars(owner)["__attrs_attrs__"] if one.eq]
         return [(one.eq_key or (lambda same: same))(getattr(key, one.name)) for one in fields]
+    import dataclasses  # it is slow to import, and loaded already if the key needs it
+
     if dataclasses.is_dataclass(owner) and "_create_fn" in code.co_qualname:
         return [getattr(key, one.name) for one in dataclasses.fields(owner) if one.compare]
     return None

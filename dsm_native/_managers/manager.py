@@ -9,11 +9,10 @@ from __future__ import annotations
 import operator
 import secrets
 from collections.abc import Callable, Iterable
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from dsm_native._base.validation import check_name
 from dsm_native._cluster.cluster import Cluster
-from dsm_native._cluster.pools.pool import Pool
 from dsm_native._managers.dicts import DictProxy
 from dsm_native._managers.lists import ListProxy
 from dsm_native._managers.proxy import managed_region
@@ -23,6 +22,9 @@ from dsm_native._native.parsing import Count, Duration
 from dsm_native._store.attached import reattach
 from dsm_native._store.sync import barriers, locks, queues
 from dsm_native.exceptions import UsageError
+
+if TYPE_CHECKING:
+    from dsm_native._cluster.pools.pool import Pool
 
 
 def new_name() -> str:
@@ -193,6 +195,8 @@ class Manager:
             initargs: The arguments of `initializer`.
             maxtasksperchild: The number of tasks after which a worker is replaced.
         """
+        from dsm_native._cluster.pools.pool import Pool  # it is slow to import
+
         return Pool(processes, initializer, initargs, maxtasksperchild, cluster=self._cluster)
 
     # ---- shutdown --------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 import dsm_native as dsm
+from dsm_native._tasks.nodes import guard
 
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
@@ -93,3 +94,14 @@ def test_late_errors_are_pickled_under_their_public_path(name):
     assert (
         run_python(f"import pickle; print(type(pickle.loads({data!r})).__name__)").strip() == name
     )
+
+
+def test_guard_exits_without_a_pause_when_its_cluster_has_ended(tmp_path, monkeypatch):
+    """It holds a manager's memory until then."""
+    path = tmp_path / "control"
+    monkeypatch.setattr(guard, "time", None)
+    monkeypatch.setattr(guard.Guard, "start_thread", lambda *_: None)
+    monkeypatch.setattr(guard.Guard, "deserted", lambda _: path.unlink())
+    with path.open("wb") as control:
+        guard.Guard(control.fileno(), 0).watch()
+    assert not path.exists()

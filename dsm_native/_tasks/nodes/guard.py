@@ -25,15 +25,17 @@ read from the segment, as they can change.
 import _thread
 import fcntl
 import os
-import signal
 import sys
 import time
 
 if __package__:
+    import signal
+
     from dsm_native._base import unit
     from dsm_native._native.lifetime import header, limits, rules
     from dsm_native._tasks.nodes import store_server, user
 else:
+    signal = __import__("_signal")  # the enums of `signal` would take a third of the start
     sys.path += [
         f"{os.path.dirname(__file__)}/{one}"
         for one in ("", "../../_base", "../../_native/lifetime")
@@ -346,7 +348,8 @@ class Guard:
                 # A brief visit can restart the linger time before the command runs.
                 lingers = all(self.read_lifetime())
                 self.act(*["remove-expired"] if lingers else ["remove", self.inode])
-            time.sleep(POLL_S)
+            if not self.gone():  # or else exit now, which frees a manager's store file
+                time.sleep(POLL_S)
 
 
 if __name__ == "__main__":
