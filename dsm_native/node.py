@@ -8,6 +8,7 @@ _cluster/worker/ has the rest.
 DESCRIPTOR is a socket to the owner. In a cluster without an owner (csrc/node/spawner.h) it is -1,
 except for the first node, where it holds the file lock that prevents a second start. With the
 prefix "deputy:", it is a socket to the node whose deputy this process is (scheduling/deputies.py).
+With the prefix "early:", the owner is still filling the cluster, and sends a byte afterwards.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ def main() -> None:
     if end.startswith("deputy:"):
         _serve_as_deputy(name, int(number), int(end.removeprefix("deputy:")))
         return
-    node, descriptor = int(number), int(end)
+    node, descriptor = int(number), int(end.removeprefix("early:"))
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     memory_limit.drop_inherited_ceiling()
     releases.follow_handover(name, node)
@@ -98,6 +99,8 @@ def main() -> None:
     release = releases.Release()
     if descriptor >= 0:
         os.set_inheritable(descriptor, False)
+    if end.startswith("early:"):
+        os.read(descriptor, 1)  # if the owner was killed, the attachment finds that out
     try:
         handle = Handle.attach(name, node)
         descriptor = _let_go_of_file_lock(descriptor)

@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from dsm_native._cluster.dashboard.server import Dashboard
     from dsm_native._store.checkpoints.loss_filler import LossFiller
     from dsm_native._store.health.detection import Detection
+    from dsm_native._tasks.nodes.supervisor import Supervisor
 
 DEFAULT_REGION = "default"
 FINALIZER_PRIORITY = -1000  # runs after the other finalizers of `multiprocessing`
@@ -191,28 +192,33 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         schedule = check_saving(checkpoint_interval, checkpoint_path)
         source = _recovery_source(recover_from, checkpoint_path, settings.recovery)
         name = check_name(import_guard.new_name(_private) if name is None else name)
+        from dsm_native._tasks.nodes.supervisor import Supervisor
+
         handle = settings.create(name, owned=True, hash_seed=_seed)
-        if _fill is not None:
-            handle.lock_timeout = lock_timeout
-            fill_hidden(handle, _fill)
-        self._set_up(handle, lock_timeout)
-        set_pace(handle, pace)
-        self._detached = detach
-        self._start(settings, threads_per_node, source, schedule)
+        THREADS_PER_NODE.set(handle, threads_per_node)
+        if source is not None:
+            RECOVERY_SOURCE.set(handle, source)
+        supervisor = Supervisor(handle, handle.worker_count, settings.recovery != "none")
+        try:
+            if _fill is not None:
+                handle.lock_timeout = lock_timeout
+                fill_hidden(handle, lambda _: supervisor.start_early(), _fill)
+            self._set_up(handle, lock_timeout)
+            set_pace(handle, pace)
+            self._detached = detach
+            self._start(supervisor, source, schedule)
+        except BaseException:
+            supervisor.end_early()
+            raise
 
     def _start(
-        self,
-        settings: ClusterSettings,
-        threads_per_node: int | None,
-        recover_from: str | None,
-        schedule: tuple[float, str] | None,
+        self, supervisor: Supervisor, recover_from: str | None, schedule: tuple[float, str] | None
     ) -> None:
         """Start the nodes and background threads of a new cluster, or remove it on failure."""
         try:
             self._handle.start_service()
             self._start_filler(recover_from)
-            count = self._handle.worker_count
-            self._start_nodes(count, settings.recovery != "none", threads_per_node)
+            self._start_nodes(supervisor)
             if self._detached:
                 self._handle.detach()
             if schedule is not None:
@@ -230,25 +236,22 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         if source is not None:
             from dsm_native._store.checkpoints.loss_filler import LossFiller
 
-            RECOVERY_SOURCE.set(self._handle, source)
             self._filler = LossFiller(self._handle, source)
 
     def _start_event_log(self) -> None:
         self._log = EventLog(self._handle)
         self._subscriptions.add(self._log.subscription)
 
-    def _start_nodes(self, count: int, replace_dead: bool, threads: int | None) -> None:
-        from dsm_native._tasks.nodes.supervisor import Supervisor
-        from dsm_native._tasks.scheduling.scheduler import Scheduler
+    def _start_nodes(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        supervisor.start_all()
+        from dsm_native._tasks.scheduling.scheduler import Scheduler  # while the nodes start
 
-        THREADS_PER_NODE.set(self._handle, threads)
-        self._supervisor = Supervisor(self._handle, count, replace_dead)
-        self._scheduler = Scheduler(self._handle, self._supervisor)
-        self._supervisor.start_all()
+        self._scheduler = Scheduler(self._handle, supervisor)
         self._scheduler.start()
-        import dsm_native._tasks.scheduling.startup  # noqa: F401 - while the nodes start
+        import dsm_native._tasks.scheduling.startup  # noqa: F401
 
-        self._scheduler.wait_until(self._supervisor.started, None)
+        self._scheduler.wait_until(supervisor.started, None)
 
     def _set_up(self, handle: Handle, lock_timeout: float) -> None:
         self._timer, self._is_saved = None, False
@@ -465,10 +468,11 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         return attached.reattach, (self._handle.name,)
 
 
-def fill_hidden(handle: Handle, fill: Callable[[Handle], None]) -> None:
+def fill_hidden(handle: Handle, *steps: Callable[[Handle], None]) -> None:
     """Fill a cluster before any process can attach to it. Remove it if that fails."""
     try:
-        fill(handle)
+        for step in steps:
+            step(handle)
         handle.reveal()
     except BaseException:
         handle.stop()

@@ -31,10 +31,24 @@ class Supervisor(NodeStatus):
         self._epoch = 0  # of the node table at the last `_follow_members`
         self.workers = [Worker(handle, node) for node in range(count)]
 
-    def start_all(self) -> None:
-        """Start every node."""
+    def start_early(self) -> None:
+        """Start the processes of a cluster that is being filled. They join at `start_all`."""
         for worker in self.workers:
-            worker.start()
+            worker.start(is_early=True)
+
+    def end_early(self) -> None:
+        """Kill the processes that still wait for `start_all`."""
+        for worker in self.workers:
+            if worker.is_early:
+                worker.end(deadline=0)
+
+    def start_all(self) -> None:
+        """Start every node, or admit its early process."""
+        for worker in self.workers:
+            if worker.is_early:
+                worker.admit()
+            else:
+                worker.start()
 
     def started(self) -> bool:
         """Return whether all nodes are ready. Raises NodeLostError if one exits or is late."""

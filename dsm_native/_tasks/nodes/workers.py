@@ -35,6 +35,7 @@ class Worker:
         self._killing = threading.Lock()
         self.socket: _socket.socket | None = None
         self.ready = False
+        self.is_early = False  # the process waits for `admit`, and has not joined the cluster
         self.ending = ""  # how the latest process ended
         self.ended_pid = 0  # its pid
         self.code = 0  # its exit status, or minus the signal
@@ -45,13 +46,14 @@ class Worker:
         self.started_at = 0.0
         self.restarts = Restarts()
 
-    def start(self) -> None:
-        """Start a process. It marks its slot as ready later."""
-        self.ready = False
+    def start(self, *, is_early: bool = False) -> None:
+        """Start a process. It marks its slot as ready later. An early one waits for `admit`."""
+        self.ready, self.is_early = False, is_early
         self.started_at = time.monotonic()
         ours, theirs = _socket.socketpair()
         try:
-            words = [*command(), self._handle.name, str(self.node), str(theirs.fileno())]
+            end = f"early:{theirs.fileno()}" if is_early else str(theirs.fileno())
+            words = [*command(), self._handle.name, str(self.node), end]
             self.process = start_process(words, environment_of(self._handle), [theirs.fileno()])
         except BaseException:
             ours.close()
@@ -60,6 +62,14 @@ class Worker:
             theirs.close()
         self.pid = self.process.pid
         self.socket = ours
+
+    def admit(self) -> None:
+        """Let an early process join the cluster. The time for its start counts from now."""
+        assert self.socket is not None
+        self.started_at = time.monotonic()
+        with contextlib.suppress(OSError):  # it has exited, which `ended` reports
+            self.socket.send(b"+", _socket.MSG_NOSIGNAL)
+        self.is_early = False
 
     def ended(self) -> bool:
         """Return whether the process has exited. If so, record its exit status."""
@@ -150,6 +160,8 @@ class Worker:
 
     def end(self, deadline: float) -> None:
         """Wait for a process that was asked to exit, and kill it at the deadline."""
+        if self.is_early:
+            self.kill()
         if self.process is not None:
             try:
                 self.process.wait(max(0.0, deadline - time.monotonic()))
