@@ -425,6 +425,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
 
         Raises:
             DSMError: If the final checkpoint or write-back has failed. The handle is closed.
+            WorkerLostError: If a worker has ended before the subtasks of its returned tasks.
         """
         self._close(waits=not stems_from_ctrl_c(sys.exception()))
 
