@@ -328,7 +328,7 @@ REASONS = {
     "prometheus.*register prometheus.*.describe prometheus.*.clear prometheus.*.remove*": ONCE,
     "prometheus.Gauge.set_function prometheus.Info.info": ONCE,
     "dsm.open_frozen dsm.save_frozen": ONCE,
-    "dsm.clean dsm.restore dsm.verify SavedCheckpoint.* CheckReport.joined": RARE,
+    "dsm.clean dsm.restore dsm.verify SavedCheckpoint.*": RARE,
     "Cluster.check Cluster.checkpoint Cluster.recover_from Cluster.lost Cluster.accept_loss": RARE,
     "Cluster.add_node Cluster.remove_node Cluster.restart_nodes Cluster.set_weight": RARE,
     "Cluster.rebalance Cluster.segments HashRing.add_node HashRing.remove_node": RARE,

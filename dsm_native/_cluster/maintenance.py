@@ -44,9 +44,9 @@ class Maintenance(Data, Nodes):
         from dsm_native._store.health.checking import check_primitives
 
         report = self._check_objects(repair)
-        report = report.joined(*check_primitives(self._handle, repair))
+        report = report._extend(*check_primitives(self._handle, repair))
         for name in self.arrays:
-            report = report.joined(*check_array(self._handle, name, repair))
+            report = report._extend(*check_array(self._handle, name, repair))
         return report
 
     def _check_objects(self, repair: bool) -> CheckReport:

@@ -57,17 +57,10 @@ class CheckReport:
 
     __setstate__ = stored_names.rename_fields(texts="messages")
 
-    def joined(
+    def _extend(
         self, problems: int, repaired: int, messages: list[str], repairs: list[str]
     ) -> CheckReport:
-        """Return a copy of this report with more problems and repairs added.
-
-        Args:
-            problems: The number of problems to add.
-            repaired: The number of repairs to add.
-            messages: Descriptions of those problems.
-            repairs: Descriptions of those repairs.
-        """
+        """Return a copy of this report with more problems and repairs added."""
         return replace(
             self,
             problems=self.problems + problems,
