@@ -138,6 +138,7 @@ void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica) {
 
 void dsm_change_count(const dsm_change *self, dsm_log *log, int difference) {
   dsm_atomic_u64 *count = dsm_space_region_count(log->call->space, self->key->region, self->stripe);
+  log->first = log->count; /* the earlier entries belong to the nodes */
   uint64_t summary = dsm_log_get_sealed(log, DSM_CONTROL_SEGMENT, count);
   uint64_t value = dsm_summary_count(summary);
   if (log->status == DSM_OK && difference < 0 && value == 0)

@@ -10,18 +10,18 @@ static void list_delete(dsm_change *self, dsm_log *log, uint32_t replica) {
   const dsm_found *found = &self->found[replica];
   log->first = log->count;
   if (!found->offset) return;
-  uint64_t used = dsm_log_get_sealed(log, segment, &copy->used);
+  uint64_t used = dsm_log_read_sealed(log, segment, &copy->used);
   if (log->status == DSM_OK && used < DSM_LIVE_ONE)
     dsm_log_corrupt(log, "the count of live slots would become negative", segment, used,
                     self->stripe);
   bool last = used < 2 * DSM_LIVE_ONE;
-  dsm_log_set(log, segment, found->slot, DSM_SLOT_TOMBSTONE);
-  if (!last) dsm_log_set_sealed(log, segment, &copy->used, used - DSM_LIVE_ONE);
+  dsm_log_once(log, segment, found->slot, DSM_SLOT_TOMBSTONE);
+  if (!last) dsm_log_once_sealed(log, segment, &copy->used, used - DSM_LIVE_ONE);
   if (last) {
     dsm_log_set_sealed(log, segment, &copy->table, 0);
     dsm_log_set_sealed(log, segment, &copy->used, 0);
   }
-  dsm_log_set_sealed(log, segment, &copy->gen, self->gen);
+  dsm_log_once_sealed(log, segment, &copy->gen, self->gen);
   dsm_change_free(self, log, replica);
   if (last) dsm_table_drop(log, node, self->stripe);
   dsm_slab_finish(log, node, self->stripe);
