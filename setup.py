@@ -47,6 +47,7 @@ HOT = (
     "codec.pyx",
     "frozen.pyx",
     "key_lock.pyx",
+    "/lock.pyx",
     "pages.pyx",
     "queue.pyx",
     "reader.pyx",

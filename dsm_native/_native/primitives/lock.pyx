@@ -27,6 +27,7 @@ from dsm_native.exceptions import ForkedError, NotOwnerError, UsageError
 
 include "../durations.pxi"
 include "../greenlets.pxi"
+include "../start_call.pxi"
 include "../thread_identity.pxi"
 
 cdef object NO_TIMEOUT = -1
@@ -160,7 +161,8 @@ cdef class LockCore(Acquirable):
     cdef int release_one(self) except -1:
         return self.release_record()
 
-    cdef bint acquire_record(self, Attempt *what, double seconds) except -1:
+    @cython.final
+    cdef inline bint acquire_record(self, Attempt *what, double seconds) except -1:
         cdef int _time
         if self.try_in_turn(what, None):
             return True
@@ -218,7 +220,8 @@ cdef class LockCore(Acquirable):
         self.finish_acquire()
         return True
 
-    cdef int finish_acquire(self) except -1:
+    @cython.final
+    cdef inline int finish_acquire(self) except -1:
         # The lock is now held. If the Python code here is interrupted, it is released again.
         try:
             self.merge_session(self.died)
@@ -227,9 +230,11 @@ cdef class LockCore(Acquirable):
             raise
         return 0
 
-    cdef int release_record(self) except -1:
+    @cython.final
+    cdef inline int release_record(self) except -1:
         core_ready(self)
-        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef dsm_call call
+        start_call(&call, self.handle.space)
         if dsm_sync_lock_release(&call, &self.sync, thread_self()) != DSM_OK:
             raise self.not_owner_error("release the lock")
         return 0

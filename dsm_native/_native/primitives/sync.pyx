@@ -27,6 +27,7 @@ from dsm_native.exceptions import UsageError
 include "../durations.pxi"
 include "../write_check.pxi"
 include "../greenlets.pxi"
+include "../start_call.pxi"
 
 cdef extern from "sync/sync_names.h" nogil:
     dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync) noexcept
@@ -304,7 +305,7 @@ cdef class SyncCore:
         cdef dsm_call call
         cdef dsm_status status
         core_ready(self)
-        call = dsm_call_make(self.handle.space, 0)
+        start_call(&call, self.handle.space)
         status = self.attempt(&call, what)
         if status == DSM_LOCK_TIMEOUT:
             status = self.attempt_without_gil(&call, what)

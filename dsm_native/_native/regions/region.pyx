@@ -32,6 +32,7 @@ from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import DSMError, UsageError, ValueTypeError
 
 include "../durations.pxi"
+include "../start_call.pxi"
 include "../write_check.pxi"
 include "repair_wait.pxi"
 
@@ -54,15 +55,6 @@ cdef extern from "Python.h":
     PyObject *PyTuple_GET_ITEM(PyObject *pair, Py_ssize_t index)
 
 cdef extern from *:
-    """
-    /* Assigning the result of dsm_call_make goes through a copy, which stalls the CPU. */
-    static inline void start_call(dsm_call *call, dsm_space *space) {
-      memset(call, 0, sizeof *call);
-      call->space = space;
-      call->fault.stripe = call->fault.node = -1;
-    }
-    """
-    void start_call(dsm_call *call, dsm_space *space) noexcept
     void prefetch "__builtin_prefetch"(const void *address)
 
 cdef enum:
