@@ -3,13 +3,18 @@
 # An attempt holds the GIL unless another writer has the stripe's lock. Callers that are willing
 # to wait take turns (turns.pyx). regions/key_lock.py adds the wait of an asyncio task.
 cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
-from cpython.object cimport PyObject
-from dsm_native._native.values.codec cimport decode_key, encode_key
+from cpython.object cimport Py_TYPE, PyObject
+from dsm_native._native.values.codec cimport (
+    PyUnicode_DATA, PyUnicode_GET_LENGTH, PyUnicode_IS_COMPACT_ASCII, decode_key, encode_key,
+)
+from dsm_native._native.values.cpython_api cimport Class, class_attribute
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_VERSION_CONFLICT,
-    cbool, dsm_call, dsm_call_make, dsm_key, dsm_key_stripe, dsm_os_monotonic_ns, dsm_space,
-    dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
+    DSM_CORRUPT, DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_TEXT, DSM_KEY_TUPLE, DSM_LOCK_SLICE_MS,
+    DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_VERSION_CONFLICT, cbool, dsm_call, dsm_key,
+    dsm_key_hash, dsm_key_stripe, dsm_os_monotonic_ns, dsm_space, dsm_status, int64_t, uint8_t,
+    uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
@@ -28,7 +33,9 @@ from dsm_native._native.stalls import StalledError
 from dsm_native.exceptions import DSMError, ForkedError, NotOwnerError, UsageError
 
 include "../greenlets.pxi"
+include "../start_call.pxi"
 include "../thread_identity.pxi"
+include "../values/tuple_items.pxi"
 include "repair_wait.pxi"
 
 
@@ -75,6 +82,8 @@ cdef extern from *:
 cdef enum:
     SPINS = 4  # lost races after which a waiter goes to sleep
     RECHECK_S = 1  # how often a greenlet checks a holder that may have left the cluster
+    SHORT_KEY_BYTES = 110
+    SHORT_NAME_BYTES = 2 * ITEM_HEADER_BYTES + 8 + SHORT_KEY_BYTES
 
 
 cdef dsm_key_holder_shm own_process  # its pid is 0 until first needed, and again after a fork
@@ -87,6 +96,10 @@ def inline_methods(acquire, release):
     plain_acquire, plain_release = acquire, release
 
 
+cdef inline bint has_method(object lock, str name, object method) noexcept:
+    return class_attribute(<Class *>Py_TYPE(lock), name) == <PyObject *>method
+
+
 def _forget_identity():
     own_process.pid = 0
 
@@ -94,11 +107,21 @@ def _forget_identity():
 call_in_child(_forget_identity)
 
 
-cdef inline int identify(dsm_key_holder_shm *out) except -1:
+cdef int load_identity() except -1:
+    pid, own_process.start_ticks = process_self()
+    own_process.pid = pid
+    return 0
+
+
+cdef inline int identify_process(dsm_key_holder_shm *out) except -1:
     if own_process.pid == 0:
-        pid, own_process.start_ticks = process_self()
-        own_process.pid = pid
+        load_identity()
     out[0] = own_process
+    return 0
+
+
+cdef inline int identify(dsm_key_holder_shm *out) except -1:
+    identify_process(out)
     out.thread = thread_ident()
     return 0
 
@@ -111,6 +134,25 @@ cdef inline bint same_holder(const dsm_key_holder_shm *one,
 
 cdef inline object as_tuple(const dsm_key_holder_shm *holder):
     return (holder.pid, holder.start_ticks, holder.thread) if holder.pid else None
+
+
+cdef inline uint32_t write_short_name(uint8_t *out, object region_number, object key) except? 0:
+    # Writes the tuple key of a lock's name without creating an object. Returns its length, or 0 if
+    # the key is long or has another type.
+    cdef int64_t number, key_number
+    cdef const void *data = &key_number
+    cdef uint8_t kind = DSM_KEY_INTEGER
+    cdef size_t start, length = 0
+    if type(key) is str and PyUnicode_IS_COMPACT_ASCII(key):
+        kind, data, length = DSM_KEY_TEXT, PyUnicode_DATA(key), PyUnicode_GET_LENGTH(key)
+    elif type(key) is bytes:
+        kind, data, length = DSM_KEY_BYTES, PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)
+    elif type(key) is int:
+        length = measure_integer(key, &key_number)
+    if not 0 < length <= SHORT_KEY_BYTES:
+        return 0
+    start = write_item(out, DSM_KEY_INTEGER, &number, measure_integer(region_number, &number))
+    return <uint32_t>(start + write_item(out + start, kind, data, length))
 
 
 cdef inline dsm_status apply(dsm_call *call, const dsm_key *key, uint32_t replicas,
@@ -153,7 +195,7 @@ cdef class KeyLockTable:
         cdef dsm_key key
         cdef dsm_key_holder_shm holder
         _keep = self.encode(name, &key)
-        self.read(&key, name, &holder)
+        self.read(&key, name[1], &holder)
         return as_tuple(&holder)
 
     cdef object encode(self, tuple name, dsm_key *key):
@@ -162,33 +204,43 @@ cdef class KeyLockTable:
         handle_ready(self.handle)
         return encode_key(name, scratch, self.handle, self.region.index, key)
 
-    cdef int read(self, const dsm_key *key, tuple name, dsm_key_holder_shm *out) except -1:
+    cdef inline int read(self, const dsm_key *key, object subject,
+                         dsm_key_holder_shm *out) except -1:
         handle_ready(self.handle)
-        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef dsm_call call
+        start_call(&call, self.handle.space)
         cdef dsm_status status = dsm_key_lock_holder(&call, key, out)
-        return 0 if status == DSM_OK else raise_for(status, &call, name)
+        return 0 if status == DSM_OK else raise_for(status, &call, subject)
 
-    cdef bint change(self, const dsm_key *key, tuple name, const dsm_key_holder_shm *previous,
-                     const dsm_key_holder_shm *caller) except -1:
+    cdef inline bint change(self, const dsm_key *key, object subject,
+                            const dsm_key_holder_shm *previous,
+                            const dsm_key_holder_shm *caller) except -1:
         # Takes the lock from `previous`, or releases it if that is NULL. Returns False if the lock
         # has another holder.
-        cdef uint32_t replicas = self.region.replication_factor
-        cdef TimedCall timed_call = None
         handle_ready(self.handle)
-        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        cdef dsm_status status = apply(&call, key, replicas, previous, caller)
+        cdef dsm_call call
+        start_call(&call, self.handle.space)
+        cdef dsm_status status = apply(&call, key, self.region.replication_factor, previous, caller)
         if status == DSM_LOCK_TIMEOUT or status == DSM_CORRUPT:
-            timed_call = TimedCall(self.handle)
-        while timed_call is not None:
+            return self.change_with_retries(key, subject, previous, caller)
+        if status != DSM_OK and status != DSM_VERSION_CONFLICT and status != DSM_NOT_FOUND:
+            raise fault_error(status, &call.fault, subject, 0)
+        return status == DSM_OK
+
+    cdef bint change_with_retries(self, const dsm_key *key, object subject,
+                                  const dsm_key_holder_shm *previous,
+                                  const dsm_key_holder_shm *caller) except -1:
+        cdef uint32_t replicas = self.region.replication_factor
+        cdef TimedCall timed_call = TimedCall(self.handle)
+        cdef dsm_status status
+        while True:
             with nogil:
                 status = apply(&timed_call.raw, key, replicas, previous, caller)
             status = await_repair(timed_call, key, status)
-            if (status == DSM_VERSION_CONFLICT or status == DSM_NOT_FOUND
-                    or timed_call.done(status, name)):
-                break
-        if status != DSM_OK and status != DSM_VERSION_CONFLICT and status != DSM_NOT_FOUND:
-            raise fault_error(status, &call.fault, name, 0)
-        return status == DSM_OK
+            if status == DSM_VERSION_CONFLICT or status == DSM_NOT_FOUND:
+                return False
+            if timed_call.done(status, subject):
+                return True
 
 
 @cython.final
@@ -219,9 +271,9 @@ cdef class KeyLockCore:
     cdef readonly object _key
     cdef public object owner_died
     cdef readonly KeyLockTable _table  # None until the first use
-    cdef readonly tuple _name
-    cdef object key_memory
-    cdef dsm_key encoded
+    cdef dsm_key encoded  # the name, whose bytes are in one of the next two
+    cdef uint8_t short_name[SHORT_NAME_BYTES]
+    cdef object long_name
     # The thread that acquired the lock through this object.
     cdef dsm_key_holder_shm held
     cdef uint64_t acquisitions
@@ -230,34 +282,54 @@ cdef class KeyLockCore:
         self._region = region
         self._key = key
 
+    @property
+    def _name(self):
+        return self._region._number, self._key
+
     def _holder(self):
         """Return the (pid, start in clock ticks, thread) of the holder, or None."""
         return self.bind().holder(self._name)
 
+    @cython.final
     cdef KeyLockTable bind(self):
         # Encodes the lock's name on first use.
         cdef KeyLockTable table = self._table
+        cdef Handle handle
         cdef dsm_key encoded
+        cdef uint8_t short_name[SHORT_NAME_BYTES]
         if table is not None:
             return table
-        table = (<Handle?>self._region._handle).kept.get("key locks")
+        if isinstance(self._region, RegionCore):
+            handle, number = (<RegionCore>self._region).handle, (<RegionCore>self._region).index
+        else:
+            handle, number = self._region._handle, self._region._number
+        table = handle.kept.get("key locks")
         if table is None:
             table = self._open_table()
-        name = self._region._number, self._key
-        memory = table.encode(name, &encoded)
+        long_name = None
+        encoded.length = write_short_name(short_name, number, self._key)
+        if encoded.length:
+            handle_ready(handle)
+            encoded.bytes, encoded.kind = self.short_name, DSM_KEY_TUPLE
+            encoded.region = table.region.index
+            encoded.hash = dsm_key_hash(handle.space, short_name, encoded.length, DSM_KEY_TUPLE,
+                                        encoded.region)
+        else:
+            long_name = table.encode((number, self._key), &encoded)
         with cython.critical_section(self):
             if self._table is None:
-                self.encoded, self.key_memory, self._name = encoded, memory, name
+                self.encoded, self.short_name, self.long_name = encoded, short_name, long_name
                 self._table = table
         return table
 
+    @cython.final
     cdef bint attempt(self, const dsm_key_holder_shm *caller, bint spins,
                       dsm_key_holder_shm *holder) except -1:
         # Takes the lock if it is free or its holder is dead. Otherwise sets `holder`.
         cdef KeyLockTable table = self.bind()
         cdef int spins_left = SPINS if spins else 0
         while True:
-            table.read(&self.encoded, self._name, holder)
+            table.read(&self.encoded, self._key, holder)
             if holder.pid == caller.pid and holder.start_ticks == caller.start_ticks:
                 return False
             if holder.pid and spins_left:
@@ -266,7 +338,7 @@ cdef class KeyLockCore:
                     continue
             if holder.pid and process_alive(holder.pid, holder.start_ticks):
                 return False
-            if table.change(&self.encoded, self._name, holder, caller):
+            if table.change(&self.encoded, self._key, holder, caller):
                 break
         self.held = caller[0]
         self.acquisitions += 1
@@ -282,6 +354,7 @@ cdef class KeyLockCore:
                 raise
         return True
 
+    @cython.final
     cdef bint attempt_in_turn(self, const dsm_key_holder_shm *caller, Turn turn,
                               dsm_key_holder_shm *holder, bint spins=False) except -1:
         # Like `attempt`, unless an older waiter has a claim. `turn` is None before the wait.
@@ -292,7 +365,7 @@ cdef class KeyLockCore:
         cdef uint64_t hash = self.encoded.hash
         if not dsm_turn_claimed(dsm_key_lock_turn(space, dsm_key_stripe(space, hash)), hash):
             return self.attempt(caller, spins, holder)
-        table.read(&self.encoded, self._name, holder)
+        table.read(&self.encoded, self._key, holder)
         if turn is None:
             return False
         available = not holder.pid or not process_alive(holder.pid, holder.start_ticks)
@@ -320,12 +393,17 @@ cdef class KeyLockCore:
         """Acquire the lock and return None, or return its holder after `seconds`."""
         return self.lock_key(seconds)
 
-    cdef object lock_key(self, double seconds):
+    @cython.final
+    cdef inline object lock_key(self, double seconds):
         cdef dsm_key_holder_shm caller, holder
-        cdef bint acquired = False
         identify(&caller)
         if self.attempt_in_turn(&caller, None, &holder, seconds > 0):
             return None
+        return self.await_key(caller, holder, seconds)
+
+    cdef object await_key(self, dsm_key_holder_shm caller, dsm_key_holder_shm holder,
+                          double seconds):
+        cdef bint acquired = False
         if same_holder(&holder, &caller) and not self.serves_another_caller():
             raise UsageError(
                 f"cannot acquire the lock of {self._key!r}: this thread already holds it, and "
@@ -405,9 +483,10 @@ cdef class KeyLockCore:
         """Release the lock and wake its waiters."""
         self.unlock_key()
 
+    @cython.final
     cdef int unlock_key(self) except -1:
         cdef dsm_key_holder_shm caller
-        identify(&caller)
+        identify_process(&caller)
         if self.held.pid == 0:
             raise NotOwnerError(
                 f"cannot release the lock of {self._key!r}: it is not held through this handle")
@@ -428,13 +507,14 @@ cdef class KeyLockCore:
         self.free(&caller)
         return 0
 
+    @cython.final
     cdef int free(self, const dsm_key_holder_shm *caller) except -1:
         cdef bint freed
         self.held.pid = 0  # first, because the next thread may acquire before the release returns
         if self._table.contexts:
             self._table.contexts.pop(self.encoded.hash, None)
         try:
-            freed = self._table.change(&self.encoded, self._name, NULL, caller)
+            freed = self._table.change(&self.encoded, self._key, NULL, caller)
         except BaseException:
             self.held.pid = caller.pid
             raise
@@ -464,7 +544,7 @@ cdef class KeyLockCore:
     def __enter__(self):
         cdef uint64_t before = self.acquisitions
         try:
-            if type(self).acquire is plain_acquire:
+            if has_method(self, "acquire", plain_acquire):
                 self.lock_key(INFINITY)
             else:
                 self.acquire()
@@ -475,10 +555,10 @@ cdef class KeyLockCore:
             raise
         return self
 
-    def __exit__(self, *exception):
+    def __exit__(self, kind=None, error=None, traceback=None, /):
         cdef uint64_t acquisition = self.acquisitions
         try:
-            if type(self).release is plain_release:
+            if has_method(self, "release", plain_release):
                 self.unlock_key()
             else:
                 self.release()

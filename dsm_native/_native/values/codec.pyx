@@ -41,12 +41,9 @@ from dsm_native.exceptions import (
     ValueTypeError,
 )
 
-
-cdef extern from *:
-    int count_leading_zeros "__builtin_clzll"(unsigned long long word)
+include "tuple_items.pxi"
 
 cdef enum:
-    ITEM_HEADER_BYTES = 5  # kind (1) and length (4) of an item of a tuple key
     TUPLE_STACK_BYTES = 512
     TUPLE_BYTES_MAX = 1 << 24  # bounds the work; each store enforces its own, lower limit
 
@@ -101,13 +98,10 @@ cdef int grow_tuple_writer(TupleWriter *writer, size_t needed) except -1:
 
 cdef inline int append_item(TupleWriter *writer, uint8_t kind, const void *data,
                             size_t length) except -1:
-    cdef uint32_t stored_length = <uint32_t>length
     cdef size_t needed = writer.length + ITEM_HEADER_BYTES + length
     if needed > writer.capacity:
         grow_tuple_writer(writer, needed)
-    writer.data[writer.length] = kind
-    memcpy(writer.data + writer.length + 1, &stored_length, 4)
-    memcpy(writer.data + writer.length + ITEM_HEADER_BYTES, data, length)
+    write_item(writer.data + writer.length, kind, data, length)
     writer.length = needed
     return 0
 
@@ -118,13 +112,11 @@ cdef inline int append_bytes(TupleWriter *writer, uint8_t kind, bytes data) exce
 
 cdef inline int append_integer(TupleWriter *writer, object item) except -1:
     # The same bytes as integer_bytes.
-    cdef int overflow = 0
-    cdef int64_t number = PyLong_AsLongLongAndOverflow(item, &overflow)
-    cdef uint64_t magnitude = -<uint64_t>number if number < 0 else <uint64_t>number
-    if overflow or magnitude >> 63:
+    cdef int64_t number
+    cdef size_t length = measure_integer(item, &number)
+    if length == 0:
         return append_bytes(writer, DSM_KEY_INTEGER, integer_bytes(item))
-    return append_item(writer, DSM_KEY_INTEGER, &number,
-                       ((64 - count_leading_zeros(magnitude | 1)) >> 3) + 1)
+    return append_item(writer, DSM_KEY_INTEGER, &number, length)
 
 
 cdef int append_key(TupleWriter *writer, object item, int depth) except -1:

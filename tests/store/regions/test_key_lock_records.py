@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import signal
 
+import numpy as np
 import pytest
 from children import Child
 from processes import eventually
@@ -37,6 +38,19 @@ def test_locks_of_one_stripe_are_independent_in_any_order_of_release(one_stripe)
                 with pytest.raises(dsm.UsageError, match="already holds"):
                     region.lock(other).acquire()
     assert one_stripe.check().clean
+
+
+def test_short_keys_name_the_same_lock_as_their_equals_of_other_types(one_stripe):
+    numbers = [sign * 2**bits + step for sign in (1, -1) for bits in (0, 7, 62) for step in (0, -1)]
+    pairs = [(number, np.int64(number)) for number in (*numbers, 2**63 - 1, -(2**63))]
+    pairs += [(2**63, np.uint64(2**63)), ("é", np.str_("é"))]
+    for length in (0, 1, 110, 111):
+        pairs += [("k" * length, np.str_("k" * length)), (b"k" * length, np.bytes_(b"k" * length))]
+    for owner in one_stripe.default, one_stripe.cache("pages"):
+        for key, equal in pairs:
+            with owner.lock(key):
+                assert held_keys(one_stripe) == [repr(key)]
+                assert owner.lock(equal).locked(), key
 
 
 def test_every_lock_of_a_killed_holder_is_taken_over_and_reports_it(one_stripe):
