@@ -2,10 +2,12 @@
 #include "array_session.h"
 
 #include "../base/crash.h"
+#include "../base/sizes.h"
 #include "array_directory.h"
 #include "array_phase.h"
 
 #define SPIN_ROUNDS 400
+#define PREFETCHED_BYTES 512u
 /* A reader that waits for just one writer, maybe a stopped one, blocks no one. */
 #define WRITERS_BEFORE_QUEUEING 1u
 
@@ -237,6 +239,14 @@ static void unlock_tiles(const dsm_array *array, const dsm_array_block *block) {
   }
 }
 
+/* A short block would otherwise spend much of its time on the cache misses of each copy in turn. */
+static void prefetch_copies(const dsm_array *array, const dsm_array_block *block) {
+  uint64_t end = dsm_min(block->high, block->low + PREFETCHED_BYTES);
+  for (uint32_t copy = 0; copy < array->geometry.replicas; copy++)
+    for (uint64_t at = block->low - block->low % DSM_LINE_BYTES; at < end; at += DSM_LINE_BYTES)
+      __builtin_prefetch(dsm_array_data(array, copy) + at);
+}
+
 static dsm_status write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   DSM_TRY(claim(call, array, block));
   DSM_TRY(await_first_writer(call, array, block, true));
@@ -246,6 +256,7 @@ static dsm_status write_begin(dsm_call *call, const dsm_array *array, dsm_array_
   DSM_TRY(await_claims(call, array, block, true));
   DSM_TRY(check_torn(call, array, block));
   if (block->excludes_only) return DSM_OK;
+  prefetch_copies(array, block);
   DSM_TRY(dsm_array_image(call, array, block));
   if (dsm_array_is_partial(array, block->low, block->high)) unlock_tiles(array, block);
   return DSM_OK;

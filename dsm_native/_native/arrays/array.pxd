@@ -124,7 +124,7 @@ cdef extern from "array/array_repair.h" nogil:
 
 
 cdef class OpenBlocks:
-    cdef dict pids  # thread -> the process in which it has a block open
+    cdef void *first  # of a list of ArrayBlocks, which holds no references to them
     cdef object __weakref__
 
 

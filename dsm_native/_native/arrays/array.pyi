@@ -89,7 +89,7 @@ class ArrayCore:
 
 @disjoint_base
 class OpenBlocks:
-    """The threads that have a block of an array open."""
+    """The open blocks of an array in this process."""
 
 @disjoint_base
 class BlockManager:
@@ -101,13 +101,15 @@ class Writing(BlockManager):
     """A write block. See `Array.writing`."""
 
     def __enter__(self) -> np.ndarray[Any, Any]: ...
-    def __exit__(self, kind: object, *exception: object) -> None: ...
+    def __exit__(self, kind: object, error: object = None, traceback: object = None, /) -> None: ...
 
 class Reading(BlockManager):
     """A read block. See `Array.reading`."""
 
     def __enter__(self) -> np.ndarray[Any, Any]: ...
-    def __exit__(self, *exception: object) -> None: ...
+    def __exit__(
+        self, kind: object = None, error: object = None, traceback: object = None, /
+    ) -> None: ...
 
 def keeping_axes(index: Any) -> tuple[Any, ...]: ...
 def locate(

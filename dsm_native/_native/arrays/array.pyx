@@ -22,7 +22,6 @@ from dsm_native._native.waiting cimport TimedCall
 
 import os
 import weakref
-from threading import get_ident
 
 from dsm_native._native.forks import call_in_child
 from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, UsageError
@@ -30,12 +29,14 @@ from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, Usa
 include "../durations.pxi"
 include "../write_check.pxi"
 include "../greenlets.pxi"
+include "../start_call.pxi"
+include "../thread_identity.pxi"
 
 cdef enum:
     SNAPSHOT_TRIES = 32
 
 cdef double GREENLET_POLL_S = 0.002
-cdef object own_pid = os.getpid()
+cdef long own_pid = os.getpid()
 # By cluster and segment number, because several mappings may refer to the same segments.
 cdef object all_open_blocks = weakref.WeakValueDictionary()
 
@@ -49,20 +50,24 @@ call_in_child(_after_fork)
 
 
 cdef class OpenBlocks:
-    """The threads that have a block of an array open. A second block would wait for the first."""
-
-    def __cinit__(self):
-        self.pids = {}
+    """The open blocks of an array in this process. A thread's second would wait for its first."""
 
 
-cdef bint has_open_block(ArrayMap map, object thread) except -1:
+cdef bint has_open_block(ArrayMap map, unsigned long thread) except -1:
+    cdef void *block
     if map.open_blocks is None:
         found = all_open_blocks.setdefault(
             (map.cluster.space.config.cluster_id, map.array.number), OpenBlocks())
         with cython.critical_section(map):
             if map.open_blocks is None:
                 map.open_blocks = found
-    return map.open_blocks.pids.get(thread) is own_pid
+    with cython.critical_section(map.open_blocks):
+        block = map.open_blocks.first
+        while block != NULL:
+            if (<ArrayBlock>block).thread == thread and (<ArrayBlock>block).pid == own_pid:
+                return True
+            block = (<ArrayBlock>block).next_open
+    return False
 
 
 cdef class ArrayMap:
@@ -207,37 +212,24 @@ cdef class ArrayMap:
     cdef object open_block(self, uint64_t low, uint64_t high, bint writes, object timeout,
                            bint accepts_torn, bint excludes_only):
         cdef ArrayBlock block = ArrayBlock.__new__(ArrayBlock)
-        cdef TimedCall timed_call
         cdef dsm_status status = DSM_LOCK_TIMEOUT
+        cdef unsigned long thread = thread_ident()
         if timeout is not None:
             timeout_seconds(timeout)
-        block.prepare(self, low, high, writes)
+        if has_open_block(self, thread):
+            raise UsageError(
+                f"cannot open a block of array {self.name!r}: this thread has a block of the array "
+                f"open already, which could deadlock; use one index that covers both")
+        check_write(handle_ready(self.handle) and writes)
+        block.prepare(self, thread, low, high, writes)
         block.block.accepts_torn = accepts_torn
         block.block.excludes_only = excludes_only
-        cdef dsm_call first_call = dsm_call_make(&self.cluster.space, 0)
-        cdef dsm_call *call = &first_call
-        try:
-            check_write(handle_ready(self.handle) and writes)
-            if block.is_small():
-                status = block.lock_tiles(call)
-            if status == DSM_LOCK_TIMEOUT:
-                timed_call = TimedCall(self.handle, timeout)
-                call = &timed_call.raw
-            while status == DSM_LOCK_TIMEOUT:
-                call.wait_ms = timed_call.slice_ms()
-                is_greenlet = greenlet_waits() is not None
-                if is_greenlet:  # tiles have no wake word, and another greenlet may hold them
-                    call.wait_ms = 0
-                with nogil:
-                    status = block.lock_tiles(call)
-                if status == DSM_LOCK_TIMEOUT and is_greenlet:
-                    timed_call.leave()
-                    loaded_modules["gevent"].sleep(GREENLET_POLL_S)
-                if status == DSM_LOCK_TIMEOUT:
-                    timed_call.again(status, &call.fault, self.name)
-        except BaseException:
-            block.cancel()
-            raise
+        cdef dsm_call call
+        start_call(&call, &self.cluster.space)
+        if block.is_small():
+            status = block.lock_tiles(&call)
+        if status == DSM_LOCK_TIMEOUT:
+            status = block.await_tiles(timeout, &call.fault)
         if status == DSM_OK:
             return block
         block.forget()
@@ -277,7 +269,7 @@ cdef class ArrayMap:
                         status = dsm_array_snapshot_try(&call, &self.array, low, high, selected)
                 if status != DSM_RETRY:
                     break
-            if status == DSM_RETRY and has_open_block(self, get_ident()):
+            if status == DSM_RETRY and has_open_block(self, thread_ident()):
                 with nogil:
                     status = dsm_array_snapshot_nested(&call, &self.array, low, high, selected,
                                                        SNAPSHOT_TRIES)
@@ -335,7 +327,8 @@ cdef class ArrayMap:
 
 
 @cython.final
-@cython.no_gc_clear
+@cython.no_gc
+@cython.freelist(8)
 cdef class ArrayBlock:
     """A set of held tiles. The same process ends it with publish(), restore() or cancel()."""
 
@@ -343,20 +336,20 @@ cdef class ArrayBlock:
     cdef dsm_array_block block
     cdef bint writes
     cdef bint open
-    cdef object thread
-    cdef object pid
+    cdef unsigned long thread
+    cdef long pid
+    cdef void *next_open
 
-    cdef int prepare(self, ArrayMap map, uint64_t low, uint64_t high, bint writes) except -1:
-        self.thread, self.pid = get_ident(), own_pid
-        if has_open_block(map, self.thread):
-            raise UsageError(
-                f"cannot open a block of array {map.name!r}: this thread has a block of the array "
-                f"open already, which could deadlock; use one index that covers both")
+    cdef inline int prepare(self, ArrayMap map, unsigned long thread, uint64_t low, uint64_t high,
+                            bint writes) except -1:
+        self.thread, self.pid = thread, own_pid
         self.map = map
         self.writes = writes
         self.block = dsm_array_block_make(&map.array, low, high)
-        map.open_blocks.pids[self.thread] = self.pid
-        self.open = True
+        with cython.critical_section(map.open_blocks):
+            self.next_open = map.open_blocks.first
+            map.open_blocks.first = <void *>self
+            self.open = True
         return 0
 
     cdef inline bint is_small(self) noexcept:
@@ -367,15 +360,45 @@ cdef class ArrayBlock:
             return dsm_array_write_begin(call, &self.map.array, &self.block)
         return dsm_array_read_begin(call, &self.map.array, &self.block)
 
-    cdef int forget(self) except -1:
-        self.open = False
-        self.map.open_blocks.pids.pop(self.thread, None)
-        return 0
+    cdef dsm_status await_tiles(self, object timeout, dsm_fault *fault) except *:
+        # Cancels the block if the wait raises.
+        cdef TimedCall timed_call
+        cdef dsm_call *call
+        cdef dsm_status status
+        try:
+            timed_call = TimedCall(self.map.handle, timeout)
+            call = &timed_call.raw
+            while True:
+                call.wait_ms = timed_call.slice_ms()
+                is_greenlet = greenlet_waits() is not None
+                if is_greenlet:  # tiles have no wake word, and another greenlet may hold them
+                    call.wait_ms = 0
+                with nogil:
+                    status = self.lock_tiles(call)
+                if status != DSM_LOCK_TIMEOUT:
+                    fault[0] = call.fault
+                    return status
+                if is_greenlet:
+                    timed_call.leave()
+                    loaded_modules["gevent"].sleep(GREENLET_POLL_S)
+                timed_call.again(status, &call.fault, self.map.name)
+        except BaseException:
+            self.cancel()
+            raise
+
+    cdef inline void forget(self) noexcept:
+        cdef void **link = &self.map.open_blocks.first
+        with cython.critical_section(self.map.open_blocks):
+            while link[0] != NULL and link[0] != <void *>self:
+                link = &(<ArrayBlock>link[0]).next_open
+            if link[0] != NULL:
+                link[0] = self.next_open
+            self.open = False
 
     cdef int refuse(self) except -1:
         if not self.open:
             raise UsageError("cannot use the block: it has ended; open a new one")
-        if self.pid is not own_pid:
+        if self.pid != own_pid:
             raise ForkedError(
                 f"cannot use the block of array {self.map.name!r} in forked child {os.getpid()}: "
                 f"it was opened by process {self.pid}"
@@ -384,11 +407,11 @@ cdef class ArrayBlock:
 
     def __dealloc__(self):
         cdef dsm_call call
+        if not self.open:
+            return
+        self.forget()
         # The block was never ended, so its writer was interrupted. Treat that as a kill.
-        if self.map is not None and self.open and self.pid is own_pid:
-            # The collector may have cleared the mapping, if both are part of a cycle.
-            if self.map.open_blocks is not None and self.map.open_blocks.pids is not None:
-                self.forget()
+        if self.pid == own_pid:
             call = dsm_call_make(&self.map.cluster.space, 0)
             if self.writes and self.map.array.geometry.undo and not self.block.excludes_only:
                 dsm_array_write_restore(&call, &self.map.array, &self.block)
@@ -401,7 +424,7 @@ cdef class ArrayBlock:
         cdef uint64_t pages = 0
         cdef dsm_status status
         self.refuse()
-        call = dsm_call_make(&self.map.cluster.space, 0)
+        start_call(&call, &self.map.cluster.space)
         if self.is_small():
             status = dsm_array_write_publish(&call, &self.map.array, &self.block, &pages)
         else:

@@ -2,6 +2,9 @@
 #
 # A block locks its tiles on entry and always releases them on exit. Both steps are compiled, so an
 # exception from a signal handler cannot split them.
+from cpython.number cimport PyNumber_AsSsize_t
+from cpython.sequence cimport PySequence_GetItem
+
 
 cdef extern from *:
     """
@@ -31,10 +34,16 @@ cdef struct Extent:
     uint64_t start      # the offset of the view's first element
 
 
-cdef int check_index_part(object part) except -1:
-    import numpy as np
+cdef tuple integer_types = None
 
-    if isinstance(part, bool) or not isinstance(part, (int, np.integer)):
+
+cdef int check_index_part(object part) except -1:
+    global integer_types
+    if integer_types is None:
+        import numpy as np
+
+        integer_types = np.integer, int
+    if isinstance(part, bool) or not isinstance(part, integer_types):
         raise UsageError(
             "an index must consist of slices, ints, None and Ellipsis, because only "
             f"these give views; got {part!r}")
@@ -53,6 +62,15 @@ cpdef tuple keeping_axes(object index):
         elif not (type(part) is int or type(part) is slice or part is None):
             check_index_part(part)
     return parts if has_ellipsis else parts + (Ellipsis,)
+
+
+cdef inline object select_view(object elements, object index):
+    # `index` is an int, or a result of `keeping_axes`.
+    if type(index) is not int:
+        return elements[index]
+    if (<ndarray *><void *>elements).ndim < 2:
+        return elements[index, ...]
+    return PySequence_GetItem(elements, PyNumber_AsSsize_t(index, IndexError))
 
 
 cdef Extent measure(ArrayMap mapping, object view) noexcept:
@@ -88,20 +106,22 @@ def locate(ArrayMap mapping not None, elements, tuple index):
     return view, extent.low, extent.high, extent.start
 
 
+@cython.freelist(8)
 cdef class BlockManager:
     """The context manager of an array block. It locks tiles on entry and releases them on exit."""
 
     cdef ArrayCore array
-    cdef tuple index
+    cdef object index
     cdef object timeout
     cdef ArrayBlock block
     cdef object view
 
     def __cinit__(self, ArrayCore array not None, index, timeout):
         self.array = array
-        self.index = keeping_axes(index)
+        self.index = index if type(index) is int else keeping_axes(index)
         self.timeout = timeout
 
+    @cython.final
     cdef object enter(self, bint writes):
         cdef ArrayMap mapping
         cdef Extent extent
@@ -115,7 +135,7 @@ cdef class BlockManager:
             if opened is None or not (<ArrayMap?>opened[0]).is_current():
                 opened = self.array._build()
             mapping, elements = opened
-            view = elements[self.index]
+            view = select_view(elements, self.index)
             extent = measure(mapping, view)
             block = mapping.open_block(extent.low, extent.high, writes, self.timeout, False, False)
         if not writes:
@@ -123,6 +143,7 @@ cdef class BlockManager:
         self.block, self.view = block, view
         return view
 
+    @cython.final
     cdef ArrayBlock leave(self):
         if self.block is None:
             raise UsageError("cannot leave the block: it was not entered; use it in a `with`")
@@ -137,7 +158,7 @@ cdef class Writing(BlockManager):
     def __enter__(self):
         return self.enter(True)
 
-    def __exit__(self, kind, *exception):
+    def __exit__(self, kind, error=None, traceback=None, /):
         cdef ArrayBlock block = self.leave()
         if kind is None or not block.map.array.geometry.undo:
             block.publish()
@@ -151,5 +172,5 @@ cdef class Reading(BlockManager):
     def __enter__(self):
         return self.enter(False)
 
-    def __exit__(self, *exception):
+    def __exit__(self, kind=None, error=None, traceback=None, /):
         self.leave().cancel()

@@ -392,6 +392,10 @@ class Array(ArrayOperators, ArrayCore):
         """Assign to the elements at any numpy index, in one write block."""
         if isinstance(values, Array):  # numpy would assign the handle's truth to a single bool
             values = values._build()[1]
+        if type(index) is int or type(index) is slice:  # these need no splitting
+            with Writing(self, index, None) as block:
+                block[()] = values
+            return
         while True:
             mapping = self._mapping()
             rows, within = split_index(index, mapping.shape, -mapping.fortran)

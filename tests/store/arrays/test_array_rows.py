@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import multiprocessing
 import random
 import tracemalloc
@@ -43,6 +44,38 @@ def test_any_index_means_what_it_does_in_numpy(shared, label, order):
             assert np.array_equal(array[index], part), index
             array[index] = expected[index] = -part
         assert np.array_equal(array.snapshot(), expected), index
+
+
+@pytest.mark.parametrize("shape", [(3,), (3, 2)])
+def test_block_of_one_row_takes_any_integer_as_numpy_does(shared, label, shape):
+    array, expected = shared.array(label, shape), np.zeros(shape)
+    for number, index in enumerate([0, 2, -1, -3, np.int16(1)], 1):
+        with array.writing(index) as row:
+            row[...] = expected[index] = number
+        assert np.array_equal(array.snapshot(), expected)
+    for index in 3, -4, -6, 2**70:
+        with pytest.raises(IndexError), array.writing(index):
+            pass
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+def test_threads_end_their_blocks_in_any_order_and_may_then_open_another(shared, label, order):
+    array = shared.array(label, (4, 2))
+
+    def may_open():
+        with contextlib.suppress(dsm.UsageError), array.writing(3):
+            return True
+        return False
+
+    with contextlib.ExitStack() as stack:
+        threads = [stack.enter_context(ThreadPoolExecutor(1)) for _ in order]
+        blocks = [array.writing(row) for row in range(3)]
+        for thread, block in zip(threads, blocks, strict=True):
+            thread.submit(block.__enter__).result()
+        for count, row in enumerate(order, 1):
+            blocks[row].__exit__(None, None, None)
+            found = [thread.submit(may_open).result() for thread in threads]
+            assert found == [other in order[:count] for other in range(3)]
 
 
 def test_scattered_rows_are_copied_alone_and_show_no_open_block(shared, label):
