@@ -131,9 +131,9 @@ def key_locks(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> None
     compare(found, "key_lock_value", repeated(ours, CALLS), repeated(peer, CALLS), rounds)
 
 
-def array_rows(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> None:
-    shape, lock = (10_000, 128), multiprocessing.Lock()
-    array = cluster.array("rows", shape, "f4")
+def array_rows(found: Findings, cluster: dsm_native.Cluster, rounds: int, width: int) -> None:
+    shape, lock = (10_000, width), multiprocessing.Lock()
+    array = cluster.array(f"rows of {width}", shape, "f4")
     shared = np.frombuffer(multiprocessing.RawArray("f", array.size), "f4").reshape(shape)
     random = np.random.default_rng(0)
 
@@ -152,7 +152,7 @@ def array_rows(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> Non
                 shared[index] = row
 
     contenders = (one_round(make_rows, loop, CALLS) for loop in (ours, peer))
-    compare(found, "array_row_write", *contenders, rounds)
+    compare(found, f"array_row_{width}", *contenders, rounds)
 
 
 def calls(rounds: int, objects: int) -> Findings:
@@ -160,7 +160,8 @@ def calls(rounds: int, objects: int) -> Findings:
     listings(found, rounds, objects)
     with dsm_native.Cluster(nodes=2) as cluster:
         key_locks(found, cluster, rounds)
-        array_rows(found, cluster, rounds)
+        for width in 24, 128:
+            array_rows(found, cluster, rounds, width)
         prefixes(found, cluster, rounds, objects // 2)
     return found
 
@@ -174,11 +175,10 @@ TARGETS = (
     Target("prefix_lmdb", "20 keys with a prefix among 500,000 / py-lmdb cursor", None, None),
     Target("prefix_redis", "20 keys with a prefix among 500,000 / Redis SCAN MATCH", 0.15, 0.05),
     Target(
-        "key_lock_value", "lock a key, change it, unlock / multiprocessing.Lock and Value", 3.0, 1.5
+        "key_lock_value", "lock a key, change it, unlock / multiprocessing.Lock and Value", 2.5, 1.0
     ),
-    Target(
-        "array_row_write", "atomic write of an array row / multiprocessing.Lock and numpy", 3.0, 1.5
-    ),
+    Target("array_row_24", "atomic write of a row of 24 / multiprocessing.Lock, numpy", 2.0, 1.0),
+    Target("array_row_128", "atomic write of a row of 128 / multiprocessing.Lock, numpy", 2.0, 1.0),
 )
 COMPARISONS = (
     Comparison(
@@ -189,7 +189,7 @@ COMPARISONS = (
     ),
     Comparison(
         "Atomic write of one array row",
-        "array_row_write",
+        "array_row_128",
         "ours",
         {"peer": "`multiprocessing.Lock` and numpy"},
     ),

@@ -1,6 +1,6 @@
 """Named locks and queues against those of multiprocessing, in alternating rounds.
 
-- Alone: one process acquires and releases an uncontended lock.
+- Alone: one process acquires and releases an uncontended lock, by calls or in a `with` block.
 - Contended: two processes do so with the same lock for the same time.
 - Queue: one process puts items of 64 bytes and another gets them, timed from the first put to the
   last get.
@@ -31,6 +31,12 @@ def take_turns(lock, count: int) -> None:
     for _ in range(count):
         acquire()
         release()
+
+
+def enter_blocks(lock, count: int) -> None:
+    for _ in range(count):
+        with lock:
+            pass
 
 
 def contend(lock, started: int, window_ns: int) -> float:
@@ -169,8 +175,9 @@ def turns(measure: Callable[[str], float], rounds: int, *more: str) -> dict[str,
     return taken
 
 
-def alone_loop(lock) -> Callable[[], float]:
-    return one_round(lambda: (lock, LOCKS_PER_ROUND), take_turns, LOCKS_PER_ROUND)
+def time_alone(lock, loop: Callable) -> float:
+    """Nanoseconds per acquisition in a warm pass."""
+    return one_round(lambda: (lock, LOCKS_PER_ROUND), loop, LOCKS_PER_ROUND)()[1]
 
 
 def synchronization(cluster, rounds: int, window_ms: float, items: int) -> Findings:
@@ -178,9 +185,10 @@ def synchronization(cluster, rounds: int, window_ms: float, items: int) -> Findi
     found = Findings(raw={"sync_ns": {}})
     window_ns, handovers = int(window_ms * 1e6), max(5, items // 500)
     with Partner(cluster) as partner:
-        alone = {which: alone_loop(found[0]) for which, found in partner.objects.items()}
+        locks = {which: found[0] for which, found in partner.objects.items()}
         taken = {
-            "lock_alone": turns(lambda which: alone[which]()[1], rounds),
+            "lock_alone": turns(lambda which: time_alone(locks[which], take_turns), rounds),
+            "lock_block": turns(lambda which: time_alone(locks[which], enter_blocks), rounds),
             "lock_contended": turns(lambda which: partner.contended(which, window_ns), rounds),
             "lock_handoff": turns(lambda which: partner.handed_over(which, handovers), rounds),
             "queue_echo": turns(
@@ -200,7 +208,8 @@ def synchronization(cluster, rounds: int, window_ms: float, items: int) -> Findi
 
 
 TARGETS = (
-    Target("lock_alone", "named lock, uncontended / multiprocessing.Lock", None, None),
+    Target("lock_alone", "named lock, acquire and release / multiprocessing.Lock", None, None),
+    Target("lock_block", "named lock, with block / multiprocessing.Lock", None, None),
     Target("lock_contended", "named lock, 2 processes / multiprocessing.Lock", None, None),
     Target("lock_handoff", "named lock, handover to a waiter / multiprocessing.Lock", None, None),
     Target(
@@ -219,7 +228,13 @@ TARGETS = (
 )
 COMPARISONS = (
     Comparison(
-        "Named lock, uncontended",
+        "Named lock, `with` block",
+        "sync_ns",
+        "lock_block dsm",
+        {"lock_block multiprocessing": "`multiprocessing.Lock`"},
+    ),
+    Comparison(
+        "Named lock, `acquire` and `release`",
         "sync_ns",
         "lock_alone dsm",
         {"lock_alone multiprocessing": "`multiprocessing.Lock`"},

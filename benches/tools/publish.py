@@ -44,7 +44,12 @@ HEADLINE_PROGRAMS = (
     ("A training loop on images", "training", "ours / standard", "PyTorch's loader"),
     ("A video job", "video", "ours / standard", "The standard library"),
 )
-HEADLINE_CALLS = ("`get` of 64 bytes", "`put` of 64 bytes, two replicas", "Named lock, uncontended")
+HEADLINE_CALLS = (
+    "`get` of 64 bytes",
+    "`put` of 64 bytes, two replicas",
+    "Named lock, `with` block",
+    "Named lock, `acquire` and `release`",
+)
 Column = Callable[[dict], str]
 
 
