@@ -54,7 +54,7 @@ from dsm_native._store.checkpoints.live_objects import LiveObjects
 from dsm_native._store.checkpoints.losses import read_losses
 from dsm_native._store.checkpoints.pending import find_pending, identify_base
 from dsm_native._store.checkpoints.permits import is_permit_valid, name_permit
-from dsm_native._store.checkpoints.read_ahead import read_ahead
+from dsm_native._store.checkpoints.read_ahead import HELD_PARTS, read_ahead
 from dsm_native._store.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native._store.checkpoints.set_aside import record_source
 from dsm_native._store.checkpoints.sizing import explaining_misfit
@@ -206,9 +206,11 @@ class Loader:
         live = self._live.get(frame.subject)
         record = record_at(frame.payload, 0, False)
         if record and frame.first == 0 and record[-1] >= STREAMED_BYTES_MIN:
-            parts = reader.value_parts(frame, *record[-2:])
-            if _may_read_ahead(reader, record[-1]):
-                parts = read_ahead(parts)
+            start, size = record[-2:]
+            if _may_read_ahead(reader, size):
+                parts = read_ahead(reader.value_parts(frame, start, size, HELD_PARTS))
+            else:
+                parts = reader.value_parts(frame, start, size)
             with closing(parts):
                 reloader.put_parts(frame.subject, frame.payload, parts, live)
                 for _ in parts:  # of a value that a newer file has replaced

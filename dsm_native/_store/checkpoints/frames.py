@@ -14,6 +14,7 @@ import queue
 import threading
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
+from itertools import cycle
 from typing import Any, NamedTuple
 
 from dsm_native._base.threads import Thread, is_in_hub
@@ -183,8 +184,8 @@ class FrameReader:
             size -= len(data)
         return b"".join(parts)
 
-    def next(self) -> Frame:
-        """Read and verify the next frame."""
+    def next(self, buffer: memoryview | None = None) -> Frame:
+        """Read and verify the next frame, in `buffer` if given. That must fit any frame."""
         if (ahead := self._ahead) is not None:
             self._ahead = None
             if isinstance(ahead, CorruptError):
@@ -201,7 +202,12 @@ class FrameReader:
         rest = self._read_exactly(padded_size)
         if len(rest) < padded_size:
             raise self.damaged(f"the file ends within a frame of {padded_size:,} bytes")
-        data = head + rest
+        data: bytes | memoryview
+        if buffer is None:
+            data = head + rest
+        else:
+            data = buffer[: FRAME_HEAD_BYTES + padded_size]
+            data[:FRAME_HEAD_BYTES], data[FRAME_HEAD_BYTES:] = head, rest
         if not frame_is_valid(data):
             raise self.damaged("frame checksum mismatch")
         if (kind == BEGIN) != self.begins:
@@ -223,11 +229,17 @@ class FrameReader:
             if frame.kind == END:
                 return
 
-    def value_parts(self, first: Frame, start: int, size: int) -> Generator[memoryview]:
+    def value_parts(
+        self, first: Frame, start: int, size: int, held: int = 1
+    ) -> Generator[memoryview]:
         """Yield the `size` bytes of a value, which are at `start` in `first` and the next frames.
 
         A frame that is corrupt or does not continue the value ends it early, and is left to `next`.
+        Only the latest `held` parts are valid. Their memory is reused, because the page faults of
+        new memory would take longer than reading and verifying.
         """
+        capacity = frame_bytes_padded(FRAME_PAYLOAD_MAX)
+        buffers = cycle(memoryview(bytearray(capacity)) for _ in range(held))
         frame, head, offset = first, bytes(first.payload[:start]), 0
         while (frame.kind, frame.first, bytes(frame.payload[:start])) == (VALUE, offset, head):
             offset += len(frame.payload) - start
@@ -237,7 +249,7 @@ class FrameReader:
             if offset == size:
                 return
             try:
-                frame = self.next()
+                frame = self.next(next(buffers))
             except CorruptError as error:
                 self._ahead = error
                 return

@@ -9,7 +9,8 @@ from itertools import islice
 from dsm_native._base.threads import Thread
 
 _BATCH_PARTS = 4
-_BATCHES = 3  # in memory at once
+_BATCHES = 3
+HELD_PARTS = _BATCHES * _BATCH_PARTS  # in use at once, including the one that the caller has
 
 
 def read_ahead(parts: Iterator[memoryview]) -> Generator[memoryview]:

@@ -8,10 +8,11 @@ import subprocess
 import threading
 
 import pytest
+from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._cluster.restore import READ_AHEAD_BYTES_MIN
-from dsm_native._store.checkpoints.read_ahead import read_ahead
+from dsm_native._store.checkpoints.read_ahead import HELD_PARTS, read_ahead
 
 
 @pytest.mark.needs(shm_mib=100)
@@ -52,3 +53,10 @@ def test_closing_early_ends_the_thread():
     thread = next(readers)
     readers.close()
     assert not thread.is_alive()
+
+
+def test_thread_reads_no_more_parts_than_have_a_buffer():
+    read = []
+    for part in read_ahead(read.append(number) or number for number in range(3 * HELD_PARTS)):
+        eventually(lambda: len(read) >= HELD_PARTS, "the thread has read ahead")
+        assert len(read) <= part + HELD_PARTS
