@@ -7,9 +7,12 @@ import subprocess
 import sys
 
 import pytest
+from processes import eventually
 
 import dsm_native as dsm
+from dsm_native._native.tasks.worker_channel import Wakeup
 from dsm_native._tasks.nodes import guard
+from dsm_native._tasks.nodes.lifetimes import request_nodes
 
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
@@ -105,3 +108,11 @@ def test_guard_exits_without_a_pause_when_its_cluster_has_ended(tmp_path, monkey
     with path.open("wb") as control:
         guard.Guard(control.fileno(), 0).watch()
     assert not path.exists()
+
+
+def test_first_node_wakes_a_process_that_has_no_channel_yet(name):
+    with dsm.open(name) as cluster:
+        wakeup = Wakeup(cluster._handle)
+        before = wakeup.changes()
+        request_nodes(cluster._handle)
+        eventually(lambda: wakeup.changes() != before, "the node has reported its start")

@@ -1,5 +1,8 @@
 # The wait of a submitter's threads for replies. worker_channel.pyx includes this file.
 
+cdef extern from "base/atomic.h" nogil:
+    uint64_t dsm_fetch_or_acq_rel_u64(dsm_atomic_u64 *word, uint64_t bits) noexcept
+
 
 cdef class Wakeup:
     """The object on which this process waits for replies from nodes.
@@ -22,6 +25,9 @@ cdef class Wakeup:
         self.sender = handle.space.participant
         dsm_cluster_ref(self.cluster)
         wakeups.add(self)
+        # A node that becomes ready notifies only the senders, and no channel is open before that.
+        dsm_fetch_or_acq_rel_u64(&self.end(0).all.senders[self.sender // 64],
+                                 <uint64_t>1 << (self.sender % 64))
 
     def __dealloc__(self):
         if self.cluster != NULL:
