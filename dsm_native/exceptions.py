@@ -31,6 +31,8 @@ class DSMError(Exception):
 class UsageError(DSMError, ValueError):
     """An argument is outside its documented range, or settings conflict with the existing ones."""
 
+    _conflict = ""  # the message without its remedy, if a running cluster has another setting
+
 
 class ArgumentTypeError(UsageError, TypeError):
     """A count, a duration or a path has a type that the call does not accept."""
@@ -298,6 +300,7 @@ def _define_executor_errors() -> None:
         """
 
         outcome = "unknown"  # the task may have run in part
+        _is_culprit = False  # whether the task's own process died, and not for another task's sake
 
         def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None:
             super().__init__(message)
@@ -361,6 +364,7 @@ if TYPE_CHECKING:
     class WorkerLostError(DSMError, BrokenExecutor):  # noqa: D101
         pid: int
         ending: str
+        _is_culprit: bool
 
         def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None: ...
 

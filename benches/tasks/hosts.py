@@ -31,6 +31,7 @@ WORKLOADS = {
     "model": "a 50 MB model and 60 blocks",
     "items": "a map of 100,000 tiny items in default chunks",
     "chunks": "a map of 100,000 tiny items in 8 chunks",
+    "calls": "100,000 tiny calls of submit",
 }
 PEERS = {
     ("model", "Dask"): "Dask with scatter",
@@ -39,12 +40,15 @@ PEERS = {
     ("items", "Ray"): "Ray in 8 chunks",
     ("chunks", "Dask"): "Dask in 8 chunks",
     ("chunks", "Ray"): "Ray in 8 chunks",
+    ("calls", "Dask"): "Dask in 8 chunks",
+    ("calls", "Ray"): "Ray in 8 chunks",
 }
+MUSTS = {("model", "Dask"): 1.3, ("model", "Ray"): 1.3, ("items", "Dask"): 4.5}
 TARGETS = tuple(
     Target(
         f"hosts_{work}_{engine.lower()}",
         f"CPU time for {WORKLOADS[work]} on 2 hosts / {peer}",
-        1.3 if work == "model" else None,
+        MUSTS.get((work, engine)),
         1.0,
     )
     for (work, engine), peer in PEERS.items()
@@ -164,6 +168,9 @@ def compare(engine: str, quick: bool) -> Findings:
             model = pool.broadcast(weights)
             return [call.result() for call in [pool.submit(predict, model, one) for one in blocks]]
 
+        def submit_items():
+            return [call.result() for call in [pool.submit(abs, one) for one in items]]
+
         def run_chunks():
             return list(itertools.chain(*map(pickle.loads, map_chunks(chunks))))
 
@@ -173,6 +180,7 @@ def compare(engine: str, quick: bool) -> Findings:
                 "ours": lambda: list(pool.map(abs, items, chunksize=size)),
                 "peer": run_chunks,
             },
+            "calls": {"ours": submit_items, "peer": run_chunks},
             "model": {
                 "ours": submit_blocks,
                 "peer": lambda: map_blocks([share(weights)] * len(blocks), blocks),
@@ -180,7 +188,7 @@ def compare(engine: str, quick: bool) -> Findings:
         }
         for work, contenders in workloads.items():
             taken: dict[str, list[int]] = {name: [] for name in contenders}
-            for number in range(-1, 1 if quick else 5):
+            for number in range(-1, 1 if quick or work == "calls" else 5):
                 rounds = {name: time_cpu(call) for name, call in contenders.items()}
                 assert rounds["ours"][1] == rounds["peer"][1]
                 for name in contenders if number >= 0 else ():

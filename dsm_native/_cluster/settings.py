@@ -227,11 +227,15 @@ class ClusterSettings:
                 continue
             # Two `Detection`s are equal if they differ only in fields that have no effect.
             if name != "detection" or _to_argument(name, stored[name]) != _to_argument(name, value):
-                raise UsageError(
+                conflict = (
                     f"cannot open cluster {handle.name!r}: it was created with "
-                    f"{name}={_to_argument(name, stored[name])!r}, not {self._requested[name]!r}; "
-                    f"omit the setting, or run `dsm stop {handle.name}` first"
+                    f"{name}={_to_argument(name, stored[name])!r}, not {self._requested[name]!r}"
                 )
+                error = UsageError(
+                    f"{conflict}; omit the setting, or run `dsm stop {handle.name}` first"
+                )
+                error._conflict = conflict
+                raise error
 
 
 def _to_argument(name: str, stored: Any) -> Any:

@@ -89,6 +89,7 @@ SYMBOLS = {
     "numpy.ma:MaskedArray()._fill_value": "A masked array is stored with an explicit fill value.",
     "ray.experimental.internal_kv:_internal_kv_put": "Hosts free broadcasts with the Ray job.",
     "ray.experimental.internal_kv:_internal_kv_del": "Hosts free broadcasts with the Ray job.",
+    "ray.experimental.internal_kv:_internal_kv_get": "A slow call delays the others of its batch.",
     "ray.experimental.internal_kv:_internal_kv_exists": "Hosts free broadcasts with the Ray job.",
     "pandas:Index._simple_new": "Unpickling an index validates its labels.",
     "socketio:PubSubManager._get_logger": "Errors go to the logger `socketio`.",
@@ -584,6 +585,7 @@ def find_ray_store(action: str) -> Any:
     """Return a function of Ray's key-value store, or None unless Ray has all four."""
     functions = {
         "put": find("ray.experimental.internal_kv:_internal_kv_put"),
+        "get": find("ray.experimental.internal_kv:_internal_kv_get"),
         "del": find("ray.experimental.internal_kv:_internal_kv_del"),
         "exists": find("ray.experimental.internal_kv:_internal_kv_exists"),
     }

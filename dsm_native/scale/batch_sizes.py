@@ -1,4 +1,4 @@
-"""Chooses the size, the number and the hosts of a `HostsPool` map's batches from its replies.
+"""Chooses the size, the number and the hosts of a map's batches from its replies.
 
 A map has lanes, each of which runs one batch at a time. It starts with one chunk for each of the
 engine's slots, so that slow calls spread and each result arrives at once. Later batches aim at
@@ -12,18 +12,21 @@ its autoscaler counts the slots that are taken, so each slot stays a lane there.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Hashable, Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from dsm_native._base.validation import NODES_MAX, check_count
 from dsm_native._native import steady_time as time
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S
-from dsm_native.scale.encoding import CHUNKS_PER_SLOT
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.host_batches import OVERRUN_S, BatchReply
 
 ENTRIES_MAX = 1 << 16
+CHUNKS_PER_SLOT = 4  # so that all slots finish at about the same time
 REFRESH_S = 2.0  # hosts may join or leave
 SHORT_S = 0.02  # fixed costs distort the time of a shorter batch
+PART_S = 0.1  # dividing a shorter batch costs more than the better balance gains
 LONG_S = 1.0  # beside a longer batch, the engine's latency does not matter
 SHORT_CALL_S = 0.25  # the nodes of a lane would wait too long for the last of longer calls
 GROWTH_MAX = 4  # of a size that has settled
@@ -46,8 +49,9 @@ class Capacity:
         speeds: The seconds per chunk and the batch size of recent maps, by function.
     """
 
-    def __init__(self, engine: Engine, nodes: int) -> None:
-        self.engine, self._due_at, self._nodes = engine, 0.0, nodes
+    def __init__(self, engine: Engine, nodes: Any) -> None:
+        self.engine, self._due_at = engine, 0.0
+        self._nodes = 1 if nodes is None else check_count("nodes", nodes, 1, NODES_MAX)
         self._slots: dict[str, int] = {}
         self._replied: dict[str, tuple[Hashable, int]] = {}  # each worker's host and its nodes
         self.speeds: dict[Hashable, tuple[float, int]] = {}
@@ -91,16 +95,20 @@ class BatchSizes:
         capacity: That of the pool.
         total: The number of chunks, or 0 if it is unknown.
         function: Identifies the function, if the map may start as fast as its last one has ended.
+        most: The largest size.
 
     Attributes:
+        total: The argument, which the map may correct.
         size: The number of chunks for the next batch.
         least: The size that occupies all nodes.
         lanes: The number of batches that run at once.
         window: The most batches that may be under way.
     """
 
-    def __init__(self, capacity: Capacity, total: int = 0, function: Hashable = None) -> None:
-        self._capacity, self._total, self._function = capacity, total, function
+    def __init__(
+        self, capacity: Capacity, total: int = 0, function: Hashable = None, most: int = ENTRIES_MAX
+    ) -> None:
+        self._capacity, self.total, self._function, self._most = capacity, total, function, most
         self._depth, self._is_starting, self._overdue = 1, True, 0
         self._call_s, self._size = capacity.speeds.get(function, (float("inf"), 1))
         self._planned: object = None
@@ -116,11 +124,12 @@ class BatchSizes:
             self._planned, self.lanes = planned, sum(lanes.values())
         self.least = -(-capacity.nodes // self.lanes)
         size = self._size
-        if self._total:  # so that all hosts take part, and finish at about the same time
-            is_brief = self._total * self._call_s < SHORT_S * capacity.nodes
-            parts = len(self._shares) if is_brief else CHUNKS_PER_SLOT * self.lanes
-            size = min(size, -(-self._total // parts))
-        self.size, self.window = max(size, self.least), sum(self._shares.values())
+        if self.total:  # so that all hosts take part, and finish at about the same time
+            most = CHUNKS_PER_SLOT * self.lanes
+            rounds = math.ceil(min(self.total * self._call_s / capacity.nodes / PART_S, most))
+            parts = min(max(rounds, 1) * len(self._shares), most)
+            size = min(size, -(-self.total // parts))
+        self.size, self.window = min(max(size, self.least), self._most), sum(self._shares.values())
         if self._is_placed:  # a batch that waits for its last call leaves most nodes idle
             self.window = min(self.window + self._overdue, max(self.window, capacity.slots))
 

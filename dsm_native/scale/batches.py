@@ -1,7 +1,8 @@
-"""The batches of a `HostsPool`, and their encoding in the submitter and on a node.
+"""The batches of a pool or an executor, and their encoding in the submitter and on a node.
 
-A batch has consecutive chunks of one map. A host runs it as a map with one entry per chunk, so an
-error or a killed node affects one chunk. The type of an entry or an outcome gives its encoding:
+A batch has consecutive chunks of one map, or single calls of one function. A host runs it as a map
+with one entry for each, so an error or a killed node affects one entry. The type of an entry or an
+outcome gives its encoding:
 
     int, float, str, bool, None the value itself
     bytes                       a small pickle. That of an entry refers to the map's class table.
@@ -15,6 +16,7 @@ error or a killed node affects one chunk. The type of an entry or an outcome giv
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import weakref
@@ -25,10 +27,12 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from dsm_native._base.notes import note_item
+from dsm_native._cluster.worker.runner import TaskRunner
 from dsm_native._etcd.application import observe_revisions, observed_revisions, opened_applications
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.tasks.call_meter import Metered
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
+from dsm_native._native.tasks.worker_channel import ProcessState
 from dsm_native._native.values.record_codec import dump_indexed, loads
 from dsm_native._tasks.scheduling.item_types import check_for
 from dsm_native._tasks.scheduling.outcomes import failure
@@ -40,6 +44,7 @@ from dsm_native.scale.parcels import load_stored
 from dsm_native.scale.pool_state import Loaded, PoolState, use_state
 
 BATCH_S, BATCH_BYTES = 0.4, 1 << 21  # the aims for the duration, and for arguments and results
+CALLS_S = 0.05  # the aim for a batch of single calls, each of which the program may be waiting for
 # The contents of an entry: one item, a list of items, a list whose calls each have a timeout and
 # an outcome, or the arguments and keywords of a single call.
 SINGLE, LISTED, TIMED, CALL = range(4)
@@ -55,6 +60,7 @@ class Form(NamedTuple):
         layout: The contents of an entry.
         chunksize: The number of items in each entry but the last.
         returns_exceptions: Whether the calls of a `TIMED` chunk continue after a failure.
+        is_of_executor: Whether they continue, and the outcome of a failed one is a `Failure`.
     """
 
     pool: str
@@ -62,6 +68,7 @@ class Form(NamedTuple):
     layout: int
     chunksize: int
     returns_exceptions: bool
+    is_of_executor: bool
 
 
 class Task(NamedTuple):
@@ -89,9 +96,12 @@ class Task(NamedTuple):
 # In the submitter, the classes that it has sent by value. A result refers to one by its address.
 sent_classes = weakref.WeakValueDictionary[int, type]()
 
+# On a node, its own copies of those while `failure` unpickles an exception to test it.
+_tested_classes: dict[int, type] = {}
+
 
 def _find_class(address: int) -> type:
-    return sent_classes[address]
+    return _tested_classes.get(address) or sent_classes[address]
 
 
 # ---- on a node -----------------------------------------------------------------------------------
@@ -100,10 +110,12 @@ def _find_class(address: int) -> type:
 def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
     """Run the entries of the `BatchRun` that this node has claimed."""
     form, record, items = task.form, open_record(meter), run.items
-    with use_state(form.pool, task.ended) as state:
+    with use_state(form.pool, task.ended) as state, contextlib.ExitStack() as stack:
         try:
-            if task.initializer and not state.is_set_up:
+            if task.initializer and not state.setup:
                 state.set_up(task.initializer)
+            if state.setup:
+                stack.enter_context(TaskRunner.current.using(state.setup[0]))
             if form.layout == TIMED:
                 revisions, encoded = items
                 observe_revisions(revisions)
@@ -115,7 +127,7 @@ def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            outcome = [_encode_failure(error)]
+            outcome = [_encode_failure(error, {})]
             run.call_each(
                 lambda _: outcome, [None] * form.chunksize if form.layout == TIMED else items
             )
@@ -127,7 +139,8 @@ def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
 def _create_loader(task: Task, code: Loaded) -> Callable[[], Any] | None:
     """Return the function that unpickles a copy of a callable with state, or else None."""
     if task.state is not None:
-        return partial(load_stored, task.state, code.value.__getitem__ if code.value else None)
+        resolve = code.value.__getitem__ if code.value else None
+        return partial(TaskRunner.current.load_code, partial(load_stored, task.state, resolve))
     if type(code.value) is not Afresh:
         return None
 
@@ -147,18 +160,19 @@ def _create_runner(
     def adapt(function: Any) -> Any:
         function = Metered(record, function, name)
         if layout == CALL:
-            return partial(_call_with_keywords, function)
+            return partial(_call_with_keywords, function, start)
         function = partial(_call_star, function) if task.is_star else function
         return partial(_call_each, function, record, failed) if layout == LISTED else function
 
-    failed: list[int] = []
+    failed, start = list[int](), ProcessState()
     load_copy: Any = _create_loader(task, code)
     function = None
     if load_copy is None or layout == TIMED:
         function = adapt(load_copy() if load_copy else code.value)
-    classes: Any = table and table.value
-    refer = _refer_to_classes(state.classes | code.classes | (table.classes if table else {}))
-    dump, has_failed, observed = _create_encoder(refer, layout), False, b""
+    classes = table.value if table else []
+    received = state.classes | code.classes | (table.classes if table else {})
+    refer = _refer_to_classes(received)
+    dump, has_failed, observed = _create_encoder(refer, task.form), False, b""
 
     def run_entry(entry: Any) -> Any:
         nonlocal has_failed, observed
@@ -180,13 +194,13 @@ def _create_runner(
                         restore()
             result = (function or adapt(load_copy()))(entry)
             if opened_applications and (revisions := observed_revisions()):
-                return _encode_general(result, revisions, refer, layout)
+                return _encode_general(result, revisions, refer, task.form)
             return result if type(result) in ATOMS else dump(result)
         except BaseException as error:  # SystemExit would terminate the engine's worker
-            has_failed = not task.form.returns_exceptions
+            has_failed = not (task.form.returns_exceptions or task.form.is_of_executor)
             note_failure()
             place = [failed.pop()] if failed else []
-            return [*place, _encode_failure(error, refer)]
+            return [*place, _encode_failure(error, received)]
 
     return run_entry
 
@@ -197,7 +211,9 @@ def _refer_to_classes(classes: dict[int, type]) -> Extension:
     return lambda value: reductions.get(id(value))
 
 
-def _call_with_keywords(function: Any, call: Any) -> Any:
+def _call_with_keywords(function: Any, start: ProcessState, call: Any) -> Any:
+    if not start.is_current():  # a node checks only once per tick within a map
+        TaskRunner.current.restore_place()
     return function(*call[0], **call[1])
 
 
@@ -218,7 +234,7 @@ def _call_each(function: Any, record: memoryview, failed: list[int], items: list
     return results
 
 
-def _create_encoder(refer: Extension, layout: int) -> Callable[[Any], Any]:
+def _create_encoder(refer: Extension, form: Form) -> Callable[[Any], Any]:
     pickler = ItemPickler(partial(pickled, extension=refer), check_for)
     no_classes = list[Any]()
 
@@ -227,28 +243,30 @@ def _create_encoder(refer: Extension, layout: int) -> Callable[[Any], Any]:
             return data
         if data := pickler.dump(result):
             return pickler.definitions, data
-        return _encode_general(result, [], refer, layout)
+        return _encode_general(result, [], refer, form)
 
     return dump
 
 
 def _encode_general(
-    result: Any, revisions: list[tuple[str, int]], refer: Extension, layout: int
+    result: Any, revisions: list[tuple[str, int]], refer: Extension, form: Form
 ) -> list[Any]:
     try:
         return [encode_result(result, revisions, refer)]
     except Exception as error:
-        if layout == CALL:
+        if form.layout == CALL or form.is_of_executor:
             raise
         raise import_module("multiprocessing.pool").MaybeEncodingError(error, result) from None
 
 
-def _encode_failure(error: BaseException, refer: Extension | None = None) -> bytes:
+def _encode_failure(error: BaseException, classes: dict[int, type]) -> bytes:
     """Encode an exception with a traceback that names the host, and starts in the program."""
     trace = error.__traceback__
     while trace and trace.tb_frame.f_globals.get("__name__", "").startswith(_OWN_MODULES):
         trace = trace.tb_next
-    data, text = failure(BaseException.with_traceback(error, trace), refer)
+    _tested_classes.update(classes)
+    data, text = failure(BaseException.with_traceback(error, trace), _refer_to_classes(classes))
+    _tested_classes.clear()
     text = f"In worker {os.getpid()} on host {os.uname().nodename!r}:\n{text}"
     return pickle.dumps((False, (data, text), observed_revisions()))
 
@@ -277,7 +295,8 @@ def decode_runs(outcomes: list[Any], form: Form, start: int) -> list[Run]:
     if kinds <= ATOMS:
         return [outcomes]
     if kinds == {bytes}:
-        return [list(map(loads, outcomes))]
+        with contextlib.suppress(Exception):  # the loop below finds the outcome that fails
+            return [list(map(loads, outcomes))]
     tables: dict[bytes, list[Any]] = {}
 
     def decode_item(outcome: Any, position: int) -> Any:
@@ -287,8 +306,10 @@ def decode_runs(outcomes: list[Any], form: Form, start: int) -> list[Run]:
             if form.layout == LISTED:
                 has_place = type(outcome) is list and len(outcome) == 2
                 position = position + outcome[0] if has_place else -1
-            if position >= 0:
+            if position >= 0 and form.layout != CALL:
                 note_item(error, position)
+            if form.layout == TIMED and form.is_of_executor:
+                return Failure(error.with_traceback(None))
             if form.layout == TIMED and form.returns_exceptions:
                 return error.with_traceback(None)
             raise

@@ -1,6 +1,6 @@
 """A small table in the engine's scheduler, which the submitter and all workers can reach.
 
-It lists the parcels and the pools that are still needed.
+It lists the parcels and the pools that are still needed, and holds interim replies.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ class Board(Protocol):
 
     def put(self, key: str, value: Any) -> None:
         """Store bytes."""
+
+    def get(self, key: str) -> bytes | None:
+        """Return the bytes of a key, or None."""
 
     def select(self, keys: list[str]) -> list[str]:
         """Return those of the keys that exist."""
@@ -59,6 +62,8 @@ def install_board(dask_scheduler: Any = None) -> None:
         table = tables.get(owner, {})
         if action == "get_piece":
             return {"value": table.get(key, {}).get(index)}
+        if action == "read":
+            return {"value": table.get(key)}
         if action == "select":
             return {"value": [one for one in value if one in table]}
         if action in ("put", "put_piece"):
@@ -97,6 +102,10 @@ class DaskBoard:
     def put(self, key: str, value: Any) -> None:
         self._call("put", key, import_module("distributed.protocol").to_serialize(value))
 
+    def get(self, key: str) -> bytes | None:
+        value: bytes | None = self._call("read", key)
+        return value
+
     def put_piece(self, key: str, index: int, arrays: list[Any]) -> None:
         """Store one piece of a parcel. Deleting the key deletes all pieces."""
         import numpy as np
@@ -132,6 +141,10 @@ class RayBoard:
 
     def put(self, key: str, value: Any) -> None:
         self._call("put", key, value)
+
+    def get(self, key: str) -> bytes | None:
+        value: bytes | None = self._call("get", key)
+        return value
 
     def select(self, keys: list[str]) -> list[str]:
         return list(filter(self.has, keys))

@@ -32,7 +32,7 @@ _uploads: dict[str, _Upload] = {}
 
 
 def follow_code_changes(executor: bytes) -> None:
-    """Before a chunk of this executor runs, request a comparison if one is due."""
+    """Before a batch of this executor runs, request a comparison if one is due."""
     is_due = executor not in _executors
     _executors[executor] = None
     if len(_executors) > EXECUTORS_MAX:

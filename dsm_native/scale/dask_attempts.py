@@ -1,11 +1,11 @@
-"""Follows the attempts of a chunk or batch under Dask, which neither counts nor interrupts them.
+"""Follows the attempts of a batch under Dask, which neither counts nor interrupts them.
 
 - Before it starts, an attempt asks the scheduler how the previous one has ended.
 - Dask removes a retiring worker at once, and starts its tasks elsewhere. That worker therefore
-  finishes the chunks that have started, and hands its replies to the scheduler. The next attempt
+  finishes the entries that have started, and hands its replies to the scheduler. The next attempt
   returns such a reply. If none comes, it runs the batch again unless `retries` is 0. A worker that
   closes in order counts as retiring, because `cluster.scale()` may only close it.
-- The submitter sends the calls that a retiring worker has not started again, as a new chunk.
+- The submitter sends the entries that a retiring worker has not started again, in a new batch.
 - A running attempt polls its worker's own state to learn of a cancellation or a retirement.
 """
 
@@ -36,13 +36,6 @@ RECORD_S = 60.0  # a task and the request about it take different routes to the 
 
 def _serialize(data: bytes) -> Any:
     return import_module("distributed.protocol").to_serialize(data)
-
-
-class Unfinished(Exception):  # noqa: N818 - it is a reply, and no error
-    """The reply of a retiring worker that has not started some calls of a chunk.
-
-    Its argument has the outcomes of the others, by position.
-    """
 
 
 # ---- in the scheduler ----------------------------------------------------------------------------
@@ -136,7 +129,7 @@ def install_attempts(dask_scheduler: Any = None) -> None:
 
 
 def withdraw_run(client: Any, name: str) -> bool:
-    """In the submitter, prevent the start of a chunk. Return False if it has started."""
+    """In the submitter, prevent the start of a batch. Return False if it has started."""
     return bool(call_scheduler(client, _HANDLER, install_attempts, run=name)["withdrawn"])
 
 
@@ -153,11 +146,8 @@ def _find_address(worker: Any) -> str:
 class Attempt:
     """One run of a batch. Without a worker of Dask, no event concerns it."""
 
-    def __init__(
-        self, worker: Any = None, name: str = "", earlier: Unfinished | None = None
-    ) -> None:
+    def __init__(self, worker: Any = None, name: str = "") -> None:
         self._worker, self._name = worker, name
-        self.earlier: dict[int, Any] = earlier.args[0] if earlier else {}
         self.address: str | None = worker and _find_address(worker)
         self.is_wanted = True
         self.reply: Any = None
@@ -242,13 +232,11 @@ def _ask_scheduler(worker: Any, attempt: Attempt, name: str) -> dict[str, Any]:
         time.sleep(POLL_S)
 
 
-def run_attempt(
-    name: str, earlier: Unfinished | None, retries: int, run: Callable[..., Any], *arguments: Any
-) -> Any:
-    """Return the reply of a chunk, and run it at most as often as `retries` allows."""
+def run_attempt(name: str, retries: int, run: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the reply of a batch, and run it at most as often as `retries` allows."""
     from distributed import get_worker
 
-    attempt = Attempt(worker := get_worker(), name, earlier)
+    attempt = Attempt(worker := get_worker(), name)
     attempts, event = _list_attempts(worker), ""
     try:
         attempts[name] = _current.attempt = attempt
@@ -263,13 +251,9 @@ def run_attempt(
                     f"cannot complete the call: {event} on the last attempt (retries={retries}); "
                     "check the hosts' logs, or raise retries"
                 )
-        try:
-            reply = pickle.loads(answer["reply"]) if answer["step"] == "return" else run(*arguments)
-        except Unfinished as unfinished:
-            reply = unfinished.with_traceback(None)
-        else:
-            if event:
-                reply.notices.append(f"{event}, so its calls have run again (retries={retries})")
+        reply = pickle.loads(answer["reply"]) if answer["step"] == "return" else run(*arguments)
+        if event:
+            reply.notices.append(f"{event}, so its calls have run again (retries={retries})")
         attempt.reply = reply
         return reply
     except BaseException:

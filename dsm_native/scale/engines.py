@@ -25,7 +25,7 @@ from dsm_native.scale.boards import (
     RayBoard,
     install_board,
 )
-from dsm_native.scale.dask_attempts import Unfinished, install_attempts, run_attempt, withdraw_run
+from dsm_native.scale.dask_attempts import install_attempts, run_attempt, withdraw_run
 from dsm_native.scale.dask_backlog import Backlog
 from dsm_native.scale.sources import DaskSource, Pieces, RaySource
 
@@ -36,23 +36,21 @@ Run = Callable[..., Any]
 
 
 class Engine(Protocol):
-    """The operations that `HostsExecutor` needs from Dask or Ray."""
+    """The operations that a session needs from Dask or Ray."""
 
     client: Any
     open_board: OpenBoard  # for a worker
     has_central_scheduler: bool  # which handles every call
+    can_withdraw: bool  # whether `withdraw` ever succeeds
 
     @property
     def board(self) -> Board:
         """The submitter's access to the board."""
 
-    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
-        """Call run(*arguments) on a worker. `host` is a preferred value of `hosts()`, or None."""
-
-    def submit_batch(
+    def submit(
         self, workers: Sequence[str], retries: int, run: Run, /, *arguments: Any
     ) -> futures.Future[Any]:
-        """Like `submit`, for a pool. Cancelling interrupts the call. It prefers `workers`."""
+        """Call run(*arguments), preferably on one of `workers`. Cancelling interrupts the call."""
 
     def count_slots(self) -> dict[str, int]:
         """Return the slots of each of Dask's workers or Ray's hosts."""
@@ -82,9 +80,7 @@ class Engine(Protocol):
         """Return a function that reports whether the present connection can still finish calls."""
 
 
-async def _relay(
-    future: futures.Future[Any], unfinished: list[Any], submit: Callable[[Unfinished], Any]
-) -> None:
+async def _relay(future: futures.Future[Any], unfinished: list[Any]) -> None:
     """In the client's event loop, give `future` the outcome of Dask's future, and release that.
 
     Until then, Dask runs a finished task again if it loses the worker's result. Dask's own executor
@@ -93,9 +89,7 @@ async def _relay(
     outcome: Any
     (call,) = unfinished
     try:
-        while isinstance(outcome := await call, Unfinished) and not future.cancelled():
-            call.release()
-            call = unfinished[0] = submit(outcome)
+        outcome = await call
     except BaseException as error:
         outcome = error
     unfinished.clear()
@@ -115,7 +109,7 @@ def _cancel_unfinished(unfinished: list[Any], _future: futures.Future[Any]) -> N
 class DaskEngine:
     """Runs calls through a `distributed.Client`."""
 
-    has_central_scheduler = True
+    has_central_scheduler = can_withdraw = True
 
     def __init__(self, client: Any) -> None:
         self.client = client
@@ -132,26 +126,16 @@ class DaskEngine:
         self.client.run_on_scheduler(install_attempts)
         return self.client
 
-    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
-        return self.submit_batch([] if host is None else [host], retries, run, *arguments)
-
-    def submit_batch(
+    def submit(
         self, workers: Sequence[str], retries: int, run: Run, *arguments: Any
     ) -> futures.Future[Any]:
         client, future = self._counting_client, futures.Future[Any]()
         placement = {"workers": [*workers], "allow_other_workers": True} if workers else {}
-
-        def submit(earlier: Unfinished | None) -> Any:
-            name = f"dsm-{uuid.uuid4().hex}"
-            self._names[future] = name
-            if earlier and earlier.args[0]:  # some calls have run, so none can be withdrawn
-                del self._names[future]
-            call = run_attempt, name, earlier, retries, run, *arguments
-            return client.submit(*call, key=name, pure=False, **placement)
-
-        unfinished = [submit(None)]
+        name = self._names[future] = f"dsm-{uuid.uuid4().hex}"
+        call = run_attempt, name, retries, run, *arguments
+        unfinished = [client.submit(*call, key=name, pure=False, **placement)]
         future.add_done_callback(partial(_cancel_unfinished, unfinished))
-        client.loop.add_callback(_relay, future, unfinished, submit)
+        client.loop.add_callback(_relay, future, unfinished)
         return future
 
     def count_slots(self) -> dict[str, int]:
@@ -218,22 +202,19 @@ class RayEngine:
     without limit when it kills the worker for lack of memory.
     """
 
-    has_central_scheduler = False
+    has_central_scheduler = can_withdraw = False
 
     def __init__(self, ray: Any) -> None:
         self.client, self.board = ray, RayBoard()
         self.open_board: OpenBoard = RayBoard
 
-    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
-        remote = _place_function(self.client, run, host)
+    def submit(
+        self, workers: Sequence[str], retries: int, run: Run, *arguments: Any
+    ) -> futures.Future[Any]:
+        remote = _place_function(self.client, run, workers[0] if workers else None)
         future: futures.Future[Any] = futures.Future()
         self._start(future, partial(remote.remote, *arguments), retries)
         return future
-
-    def submit_batch(
-        self, _workers: Sequence[str], retries: int, run: Run, *arguments: Any
-    ) -> futures.Future[Any]:
-        return self.submit(None, retries, run, *arguments)
 
     def count_slots(self) -> dict[str, int]:
         return {node["NodeID"]: int(node["Resources"]["CPU"]) for node in self._list_nodes()}

@@ -1,68 +1,40 @@
 """A `concurrent.futures.Executor` on the nodes of all hosts.
 
-Calls are sent in chunks. Each chunk goes to one Dask or Ray worker, which runs it on its host's
-nodes. The engine's overhead of some milliseconds is therefore paid once per chunk.
+It sends the batches of `HostsPool`, so the engine's overhead of some milliseconds is paid once for
+many calls. Single calls pass through call_queue.py, and maps through executor_maps.py.
 
 A normal exit waits for the calls, as it does for the tasks of a cluster (finishing.py).
 """
 
 from __future__ import annotations
 
-import itertools
-import threading
-from collections import deque
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from hashlib import blake2b
-from operator import length_hint
-from posix import urandom
 from typing import Any, NoReturn, TypeVar
 
-from dsm_native._base.deadline import time_left
 from dsm_native._base.exit_steps import add_step, is_exit_normal
-from dsm_native._base.giving_up import find_given_up, note_timeout
-from dsm_native._base.log import warn
 from dsm_native._base.map_arguments import check_buffersize, check_chunksize
-from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.progress import Bar, check_progress
-from dsm_native._base.task_settings import check_settings
-from dsm_native._base.validation import check_name
-from dsm_native._base.worker_defaults import deliver_records, describe_logging
-from dsm_native._etcd.application import observed_revisions
-from dsm_native._native.ctrl_c import note_submission, note_wait
+from dsm_native._base.progress import check_progress
+from dsm_native._native.ctrl_c import note_submission
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.weak_set import WeakSet
-from dsm_native._store import attached
 from dsm_native._tasks.scheduling.broadcasts import Broadcasts
-from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
-from dsm_native._tasks.scheduling.maps import rows_of
-from dsm_native._tasks.shipping.functions import has_state
-from dsm_native._tasks.shipping.global_generators import note_initializer, refuse_bound_generators
-from dsm_native._tasks.shipping.namespaces import name_of
-from dsm_native._tasks.shipping.pickling import is_importable, pickle_for_host
-from dsm_native.exceptions import UsageError, WorkerLostError
-from dsm_native.scale.encoding import (
-    CALLS_MAX,
-    Calls,
-    Needs,
-    SentFunctions,
-    choose_size,
-    divide_chunks,
-    encode_chosen_chunks,
-    encode_chunks,
-    number_chunks,
-)
-from dsm_native.scale.engines import Engine, engine_of
-from dsm_native.scale.frozen_parcels import release_frozen
-from dsm_native.scale.host import run
-from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
-from dsm_native.scale.script_classes import add_script_classes
+from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
+from dsm_native._tasks.shipping.pickling import is_importable
+from dsm_native.exceptions import UsageError
+from dsm_native.scale.batch_sizes import Capacity
+from dsm_native.scale.call_queue import CallQueue
+from dsm_native.scale.encoding import Needs
+from dsm_native.scale.engines import engine_of
+from dsm_native.scale.executor_maps import ExecutorMap
+from dsm_native.scale.session import Session
+from dsm_native.scale.streams import Stream
 
 Result = TypeVar("Result")
-
-CONNECTION_CHECK_S = 0.2  # during the wait at the exit
 
 
 class HostsExecutor(futures.Executor):
@@ -78,7 +50,7 @@ class HostsExecutor(futures.Executor):
         cluster: The name of the cluster that runs the calls on each host. Within a call,
             `dsm.current()` returns it.
         retries: How often a call restarts after its process or host is lost. It then raises
-            `WorkerLostError`. If a host is lost, the other calls of the same chunk restart too.
+            `WorkerLostError`. If a host is lost, the other calls of the same batch restart too.
         task_timeout: Seconds after which the process that runs a call is killed.
         initializer: Runs in each node before its first call.
         initargs: The arguments of `initializer`. If they are large, each host receives them once,
@@ -110,31 +82,22 @@ class HostsExecutor(futures.Executor):
                 "cannot create a HostsExecutor with memory_limit: it does not support that; use "
                 "cluster.executor(memory_limit=...) on one host"
             )
-        checked = check_settings(retries=retries, task_timeout=task_timeout)
-        retries, task_timeout = checked.retries, checked.task_timeout
         self._arguments = {
-            "cluster": check_name(cluster),
+            "cluster": cluster,
             "retries": retries,
             "task_timeout": task_timeout,
             "initializer": initializer,
             "initargs": initargs,
         }
-        self._client, self._options, self._retries = client, options, retries
-        self._engine, self._id = engine_of(client), urandom(16)
-        self._settings = pickle_for_host((cluster, options, retries, task_timeout))
-        self._needs, self._initializer = Needs(self._engine), None
-        if initializer is not None:  # each executor runs it, as its effects may have been undone
-            note_initializer(initializer)
-            self._initializer = self._needs.encode_code((initializer, initargs), has_own_copy=True)
-        self._broadcasts, self._functions = Broadcasts(), SentFunctions()
-        # The futures of chunks and of single calls, with the objects that they keep alive.
-        self._running: dict[futures.Future[Any], object] = {}
-        self._logging = threading.Lock()
-        self._lock = threading.Condition()
+        self._client, self._options, self._engine = client, options, engine_of(client)
+        self._capacity = Capacity(self._engine, options.get("nodes"))
+        self._session = Session(
+            self._engine, cluster, retries, task_timeout, initializer, initargs, options
+        )
+        self._calls, self._broadcasts = CallQueue(self._session, self._capacity), Broadcasts()
+        self._streams: WeakSet[Stream] = WeakSet()  # their threads keep the unfinished ones alive
         self._is_shut_down = False
-        # Results are unpickled in this thread, so that the engine's thread stays free.
-        self._reader = futures.ThreadPoolExecutor(1, "dsm hosts")
-        self._is_connected = self._engine.watch_connection()
+        self._is_connected = _awaited.get()[self._calls] = self._engine.watch_connection()
 
     # ---- submitting ----------------------------------------------------------------------------
 
@@ -142,7 +105,7 @@ class HostsExecutor(futures.Executor):
         self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any
     ) -> futures.Future[Result]:
         """Schedule `fn(*args, **kwargs)` on any host, and return its future."""
-        return self._submit(None, fn, args, kwargs)
+        return self._submit((), fn, args, kwargs)
 
     def broadcast(self, value: Any) -> Any:
         """Send a value once to each host that needs it, including hosts that join later.
@@ -163,105 +126,14 @@ class HostsExecutor(futures.Executor):
         self._check_open()
         return self._broadcasts.add(Needs(self._engine, copies_frozen=True).publish(value))
 
-    def _submit(self, host: Any, fn: Any, args: Any, kwargs: Any) -> futures.Future[Any]:
-        future = _HostFuture(self._engine)
-        with self._lock:  # from now on, `shutdown` waits for this future before it stops `_reader`
-            self._check_open()
-            self._running[future] = None
-            needs = Needs(self._engine, self._needs)
-        future.add_done_callback(self._on_done)
-        try:
-            function = self._functions.encode(add_script_classes(self._engine, fn), needs, False)
-            if has_state(fn):
-                function = function._replace(is_fresh=True)
-            calls = Calls([needs.encode_call(args, kwargs)], needs)
-            chunk = self._start_chunk(host, function, needs, calls, name_of(fn))
-        except BaseException as error:
-            future.set_exception(error)
-            raise
-        future.chunk = chunk
-        chunk.add_done_callback(lambda _: self._schedule_finish(future, chunk))
-        return future
+    def _submit(self, workers: Any, fn: Any, args: Any, kwargs: Any) -> futures.Future[Any]:
+        self._check_open()
+        return self._calls.submit(fn, args, kwargs, workers)
 
     def _check_open(self) -> None:
         note_submission()
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
-
-    def _start_chunk(
-        self, host: Any, function: Code, common: Needs, calls: Calls, name: str = ""
-    ) -> futures.Future[Reply]:
-        needs, chunk = Needs(self._engine, common, calls.needs), Chunk()
-        chunk.settings, chunk.initializer = self._settings, self._initializer
-        chunk.function, chunk.calls, chunk.whole_length = function, calls.calls, calls.whole_length
-        chunk.parcels, chunk.handles, chunk.form = list(needs.parcels), needs.handles, calls.form
-        chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
-        chunk.executor, chunk.name = self._id, name
-        chunk.first, chunk.logs = calls.first, describe_logging()
-        names = {repr(one.name) for one in attached.list_applications()}
-        chunk.application = " and ".join(sorted(names))
-        sources = [parcel.source for parcel in needs.parcels.values()]
-        submit = self._engine.submit if calls.form is None else self._engine.submit_batch
-        future = submit(host, self._retries, run, chunk, *sources)
-        with self._lock:
-            self._running[future] = needs
-        if calls.form is None:  # as in `multiprocessing`, the exit does not wait for a pool
-            _awaited.get().add(self)
-        future.add_done_callback(self._on_chunk_done)
-        return future
-
-    def _on_chunk_done(self, chunk: futures.Future[Reply]) -> None:
-        try:  # the program may never read the results
-            if not chunk.cancelled() and chunk.exception() is None:
-                for notice in self._deliver_records(chunk.result()).notices:
-                    warn("%s", notice)
-        finally:
-            self._on_done(chunk)
-
-    def _deliver_records(self, reply: Reply) -> Reply:
-        """Log the records of a reply once, before any thread gets its results."""
-        if reply.records:
-            with self._logging:
-                deliver_records(reply.records)
-                reply.records = []
-        return reply
-
-    def _on_done(self, future: futures.Future[Any]) -> None:
-        with self._lock:
-            self._running.pop(future, None)
-            if not self._running:
-                self._lock.notify_all()
-
-    def _outcomes(self, chunk: futures.Future[Reply], deadline: float | None) -> list[Any]:
-        return list(self._await_reply(chunk, deadline).outcomes)
-
-    def _await_reply(self, chunk: futures.Future[Reply], deadline: float | None) -> Reply:
-        try:
-            return self._deliver_records(chunk.result(time_left(deadline)))
-        except Exception as error:
-            if self._engine.is_loss(error):
-                raise WorkerLostError(
-                    f"cannot complete the call: its host or worker was lost, and no retry is left "
-                    f"({error})"
-                ) from error
-            raise
-
-    def _schedule_finish(self, future: _HostFuture, chunk: futures.Future[Reply]) -> None:
-        try:
-            self._reader.submit(self._finish, future, chunk)
-        except RuntimeError:  # the interpreter is exiting, so the thread accepts no work
-            self._finish(future, chunk)
-
-    def _finish(self, future: _HostFuture, chunk: futures.Future[Reply]) -> None:
-        if chunk.cancelled():
-            futures.Future.cancel(future)
-        if not future.set_running_or_notify_cancel():
-            return
-        try:
-            (outcome,) = self._outcomes(chunk, None)
-            future.set_result(decode_outcome(outcome))
-        except BaseException as error:
-            future.set_exception(error)
 
     # ---- maps ----------------------------------------------------------------------------------
 
@@ -276,96 +148,35 @@ class HostsExecutor(futures.Executor):
     ) -> Iterator[Result]:
         """Run `fn` on the items of the iterables, like `concurrent.futures.Executor.map`.
 
-        If the iterator is closed early, chunks that have not started are cancelled. Running chunks
+        If the iterator is closed early, batches that have not started are cancelled. Running ones
         continue under Dask, and are interrupted under Ray.
 
         Args:
             fn: The function to run.
             *iterables: One iterable for each positional argument of `fn`.
             timeout: Seconds from this call until the iterator raises `TimeoutError`.
-            chunksize: The number of calls that go to a host together. The default gives each of the
-                engine's slots several chunks. If it is given, a chunk runs in order on one copy
-                when `fn` has state or its items share a mutable object.
+            chunksize: The number of items in a chunk. If it is given, a chunk runs in order on one
+                copy when `fn` has state or its items share a mutable object. Quick calls go to a
+                host in larger batches, unless it is 1.
             buffersize: The most chunks that are submitted but not yet read. Defaults to all.
-            progress: Called with the number of calls in each finished chunk. True shows a progress
-                bar on standard error.
+            progress: Called with the number of results that have arrived. True shows a progress bar
+                on standard error.
 
         Returns:
             An iterator of the results, in order.
         """
-        engine, needs = self._engine, Needs(self._engine, self._needs)
         self._check_open()
-        size, buffersize = check_chunksize(chunksize, 0), check_buffersize(buffersize) or None
+        size, bound = check_chunksize(chunksize, 0), check_buffersize(buffersize) or 0
         check_progress(progress)
         refuse_bound_generators(fn, iterables, is_importable)
-        function = self._encode_mapped(fn, needs, buffersize)  # the input may change it
-        call_count = min(map(length_hint, iterables), default=0)
-        must_count = not call_count and buffersize is None  # all are submitted now
-        items, star = rows_of(iterables)
-        parts: Iterable[Calls]
-        if not size:
-            parts = encode_chunks(engine, items, star, CALLS_MAX)
-        else:
-            if size > 1 and not are_stored(iterables):
-                items = preserve_items(items, size)
-            parts = encode_chosen_chunks(engine, fn, items, star, size)
-        if must_count:
-            parts = list(parts)
-            call_count = sum(part.length for part in parts)
-        if not size:
-            size = choose_size(call_count, max(1, engine.slots()))
-            if must_count:
-                parts = divide_chunks(parts, size)
-            else:
-                parts = encode_chunks(engine, items, star, size)
-        name = name_of(fn)
-        chunks = (
-            self._start_chunk(None, function, needs, one, name) for one in number_chunks(parts)
-        )
-        pending = deque(itertools.islice(chunks, buffersize))
-        deadline = deadline_of(timeout)
-        if progress is True:
-            return self._results_with_bar(pending, chunks, deadline, call_count)
-        return self._results(pending, chunks, deadline, progress or None)
+        deadline, register = deadline_of(timeout), self._register_stream
+        calls = ExecutorMap(self._session, self._capacity, fn, iterables, size, bound, register)
+        self._check_open()  # another thread may have closed the session meanwhile
+        return calls.start(deadline, progress)
 
-    def _encode_mapped(self, fn: Any, needs: Needs, buffersize: int | None) -> Code:
-        """Encode the function of a map. Its state is copied as often as on one host."""
-        code = self._functions.encode(add_script_classes(self._engine, fn), needs, True)
-        if not has_state(fn):
-            return code
-        return code._replace(is_fresh=True) if buffersize else code._replace(copy_id=urandom(16))
-
-    def _results_with_bar(
-        self, pending: Any, chunks: Any, deadline: float | None, total: int
-    ) -> Iterator[Any]:
-        with Bar(total) as bar:
-            yield from self._results(pending, chunks, deadline, bar.advance)
-
-    def _results(
-        self,
-        pending: deque[futures.Future[Reply]],
-        chunks: Iterator[futures.Future[Reply]],
-        deadline: float | None,
-        progress: Callable[[int], None] | None,
-    ) -> Iterator[Any]:
-        end = 0  # the position after the current chunk
-        try:
-            while pending:
-                outcomes = self._outcomes(pending[0], deadline)
-                end += len(outcomes)
-                pending.popleft()
-                pending.extend(itertools.islice(chunks, 1))
-                if progress is not None:
-                    progress(len(outcomes))
-                if ATOMS.issuperset(map(type, outcomes)):
-                    yield from outcomes
-                    continue
-                outcomes.reverse()
-                while outcomes:
-                    yield _decode_item(outcomes.pop(), end - len(outcomes) - 1)
-        finally:
-            for chunk in pending:
-                chunk.cancel()
+    def _register_stream(self, stream: Stream) -> None:
+        self._streams.add(stream)
+        _awaited.get()[stream] = self._is_connected
 
     # ---- placement -----------------------------------------------------------------------------
 
@@ -430,16 +241,16 @@ class HostsExecutor(futures.Executor):
     # ---- shutdown ------------------------------------------------------------------------------
 
     def abandon(self) -> None:
-        """Cancel all chunks, so that calls that have not started never start."""
-        with self._lock:
-            running = list(self._running)
-        for future in running:
-            if not isinstance(future, _HostFuture):  # those are cancelled with their chunks
-                future.cancel()
+        """Cancel all calls. Those that have started are interrupted."""
+        self._calls.cancel_waiting()
+        for stream in list(self._streams):
+            stream.stop(futures.CancelledError())
+        self._session.cancel_batches()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Call `shutdown`. After Ctrl-C in the block, do not wait for any call."""
         if kind is not None and issubclass(kind, KeyboardInterrupt):
+            self._calls.close()
             self.abandon()
         self.shutdown()
 
@@ -448,54 +259,39 @@ class HostsExecutor(futures.Executor):
 
         Args:
             wait: Whether to wait until all submitted calls have finished.
-            cancel_futures: Whether to cancel the calls that have not started. Ray does not support
-                this.
+            cancel_futures: Whether to cancel the calls that have not started. That excludes the
+                calls of a running batch, and under Ray those of every batch that it has received.
         """
-        with self._lock:
-            self._is_shut_down = True
-            running = list(self._running)
-            self._needs, self._functions = Needs(self._engine), SentFunctions()
+        self._is_shut_down = True
+        self._calls.close()
         self._broadcasts.release()
-        release_frozen(self._engine)
-        for future in running if cancel_futures else ():
-            if self._engine.withdraw(future):
-                future.cancel()
+        streams = list(self._streams)
+        if cancel_futures:
+            self._calls.cancel_waiting()
+            for stream in streams:
+                stream.cancel_unsent()
+            self._session.cancel_batches(interrupts=False)
         if wait:
-            with self._lock:  # `futures.wait` would miss a chunk that is cancelled meanwhile
-                self._lock.wait_for(lambda: not self._running)
-            self._reader.shutdown()
-
-    def _finish_calls(self) -> None:
-        """Wait for the present calls, except for those on which the program has given up."""
-        with self._lock:
-            running = list(self._running)
-        if not self._is_connected():
-            return
-        for future in filter(find_given_up(), running):
-            if isinstance(future, _HostFuture) and future.chunk:
-                future.chunk.cancel()
-        with self._lock:
-            while not self._running.keys().isdisjoint(running) and self._is_connected():
-                self._lock.wait(CONNECTION_CHECK_S)
+            self._calls.join()
+            for stream in streams:
+                stream.await_fed()
+        self._session.close(self._calls.is_idle() and all(one.is_over() for one in streams))
 
 
-_awaited: PerProcess[WeakSet[HostsExecutor]] = PerProcess(WeakSet)
+# The work of all executors, each with the function that reports whether it can still finish.
+_awaited = PerProcess(weakref.WeakKeyDictionary[CallQueue | Stream, Callable[[], bool]])
 
 
 def _finish_before_exit() -> None:
-    for executor in list(_awaited.get()) if is_exit_normal() else ():
-        executor._finish_calls()
+    awaited = _awaited.get().copy() if is_exit_normal() else {}
+    for work, is_connected in [*awaited.items()]:
+        if isinstance(work, CallQueue):
+            work.finish_before_exit(is_connected)
+        else:
+            work.await_fed(is_connected)
 
 
 add_step("hosts", _finish_before_exit)
-
-
-def _decode_item(outcome: Any, position: int) -> Any:
-    try:
-        return decode_outcome(outcome)
-    except BaseException as error:
-        note_item(error, position)
-        raise
 
 
 class PlacedCalls:
@@ -508,43 +304,4 @@ class PlacedCalls:
         self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any
     ) -> futures.Future[Result]:
         """Schedule `fn(*args, **kwargs)` on this host, and return its future."""
-        return self._pool._submit(self._host, fn, args, kwargs)
-
-
-class _HostFuture(futures.Future[Any]):
-    """The future of one call. `chunk` is the engine's future, once the call is submitted."""
-
-    def __init__(self, engine: Engine) -> None:
-        super().__init__()
-        self._engine = engine
-        self.chunk: futures.Future[Reply] | None = None
-
-    def result(self, timeout: float | None = None) -> Any:
-        """Return the call's result, or raise its exception."""
-        self.exception(timeout)
-        return super().result()
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Return the call's exception, or None."""
-        if not self.done():
-            note_wait()
-        try:
-            return super().exception(timeout)
-        except TimeoutError:
-            note_timeout(self)
-            raise
-
-    def cancel(self) -> bool:
-        """Cancel the call if it has not started, and return whether it is cancelled."""
-        chunk = self.chunk
-        if chunk is not None and self._engine.withdraw(chunk):
-            super().cancel()
-            chunk.cancel()
-        return self.cancelled()
-
-    def interrupt(self, force: bool = False) -> bool:
-        """Raise UsageError, because a call on another host cannot be interrupted."""
-        raise UsageError(
-            "cannot interrupt the call: HostsExecutor does not support that; use cancel() before "
-            "the call starts, or set task_timeout"
-        )
+        return self._pool._submit([self._host], fn, args, kwargs)

@@ -1,40 +1,50 @@
-"""Runs a batch of a `HostsPool` in a worker, on the nodes of its host.
+"""Runs a batch in a worker, on the nodes of its host.
 
 The submitter sizes a batch by earlier calls. If its calls prove much slower or their results much
 larger, the worker starts no more of them, and the submitter distributes the rest. At least one
 entry finishes unless the worker retires, and so does each entry that has started, with all its
 retries. A cancelled batch interrupts its own calls.
+
+A program may wait for each single call. An overdue batch of those therefore returns all that have
+not started, and posts an interim reply to the board whenever it knows more. Each such reply
+includes the earlier ones, so the submitter may miss any of them.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Container, Hashable, Sequence
 from concurrent.futures import CancelledError
 from itertools import chain, groupby
 from typing import Any
 
 from dsm_native._native import steady_time as time
-from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
+from dsm_native._native.tasks.worker_channel import MISSING, Function, MapResults, Outcome, Supply
 from dsm_native._tasks.scheduling.maps import each_of, submit_all, submit_group
 from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.packing import unpack
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.mp.stacks import describe_call
-from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALL, LISTED, TIMED
-from dsm_native.scale.dask_attempts import POLL_S, Unfinished, get_attempt
-from dsm_native.scale.messages import NUMBERS, Chunk, Reply, encode_failure
+from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALLS_S, LISTED, TIMED
+from dsm_native.scale.dask_attempts import POLL_S, get_attempt
+from dsm_native.scale.messages import NUMBERS, Batch, encode_failure
 from dsm_native.scale.meters import Meter
 
 OVERRUN_S, OVERRUN_BYTES = 2 * BATCH_S, 4 * BATCH_BYTES
+CALLS_OVERRUN_S = 2 * CALLS_S
 UNSTARTED = CancelledError()  # the outcome of an entry that returns to the submitter
 
 
-class BatchReply(Reply):
+class BatchReply:
     """The outcomes of the entries that have run.
 
     Attributes:
+        outcomes: As batches.py encodes them.
+        notices: Those of retries, for the submitter's log.
+        records: Those that the nodes have logged.
+        running: In an interim reply, the places in spans without outcomes that may yet get one.
         spans: The length of each range of entries, and whether it has run.
         seconds: The duration of the batch.
         entry_seconds: That of a recent entry on its node, or 0 if it is unknown.
@@ -46,6 +56,7 @@ class BatchReply(Reply):
         host: Equal for the workers that share a cluster.
     """
 
+    running: Container[int] = ()
     readings: dict[Any, Any]
     worker: str | None
     host: Hashable
@@ -60,7 +71,7 @@ class BatchReply(Reply):
             self.spans = [(len(list(flags)), has_run) for has_run, flags in ranges]
             tables: dict[bytes, bytes] = {}
             outcomes = [self._prepare(one, tables) for one in outcomes if one is not UNSTARTED]
-        super().__init__(outcomes)
+        self.outcomes, self.notices, self.records = outcomes, list[str](), list[bytes]()
 
     def _prepare(self, outcome: Any, tables: dict[bytes, bytes]) -> Any:
         """Count an outcome's bytes, and return it as it is sent."""
@@ -79,53 +90,75 @@ class BatchReply(Reply):
         """Return the approximate size of the serialized outcomes."""
         return max(self.size, 8 * len(self.outcomes))
 
-    def __sizeof__(self) -> int:
+    def __sizeof__(self) -> int:  # Dask spills results by their size
         return self.size + 32 * len(self.outcomes)
 
 
-def run_batch(submitter: Submitter, function: Function, chunk: Chunk, meter: Meter) -> BatchReply:
+def run_batch(
+    submitter: Submitter,
+    function: Function,
+    batch: Batch,
+    meter: Meter,
+    take_records: Callable[[], list[bytes]],
+) -> BatchReply:
     """Run the entries of a batch, or as many as its limits allow."""
-    if type(chunk.calls) is bytes:
-        entries = pickle.loads(chunk.calls)
+    if type(batch.entries) is bytes:
+        entries = pickle.loads(batch.entries)
     else:
-        entries = unpack(b"".join(chain.from_iterable(chunk.calls)))
-    batch = _Batch(submitter, function, chunk, meter)
+        entries = unpack(b"".join(chain.from_iterable(batch.entries)))
+    run = _Run(submitter, function, batch, meter, take_records)
     try:
-        batch.attempt.check()
-        outcomes = (batch.run_timed if chunk.form.layout == TIMED else batch.run_map)(entries)
+        run.attempt.check()
+        outcomes = (run.run_timed if batch.form.layout == TIMED else run.run_map)(entries)
     except BaseException:
-        for results in batch.maps:
+        for results in run.maps:
             submitter.scheduler.abandon(results)
         raise
-    if chunk.form.layout == CALL and outcomes[0] is UNSTARTED:
-        raise Unfinished({})
-    reply = BatchReply(outcomes, time.monotonic() - batch.started, batch.entry_ns, submitter.width)
-    reply.readings, reply.worker = meter.read(), batch.attempt.address
-    return reply
+    finally:
+        with contextlib.suppress(Exception):  # the scheduler has gone
+            for key in run.posted:
+                batch.open_board().delete(key)
+    return run.build_reply(outcomes)
 
 
-class _Batch:
+class _Run:
     """The run of one batch. `maps` are its latest ones in the host's cluster."""
 
     def __init__(
-        self, submitter: Submitter, function: Function, chunk: Chunk, meter: Meter
+        self,
+        submitter: Submitter,
+        function: Function,
+        batch: Batch,
+        meter: Meter,
+        take_records: Callable[[], list[bytes]],
     ) -> None:
-        self._submitter, self._function, self._chunk = submitter, function, chunk
-        self._meter, self.started, self.entry_ns = meter, time.monotonic(), 0
+        self._submitter, self._function, self._batch = submitter, function, batch
+        self._meter, self._started, self._entry_ns = meter, time.monotonic(), 0
+        self._take_records, self._records = take_records, list[bytes]()
         self.maps: list[MapResults] = []
+        self.posted: list[str] = []  # the keys of the interim replies
         self.attempt = get_attempt()
+
+    def build_reply(self, outcomes: list[Any]) -> BatchReply:
+        seconds = time.monotonic() - self._started
+        reply = BatchReply(outcomes, seconds, self._entry_ns, self._submitter.width)
+        self._records += self._take_records()
+        reply.readings, reply.worker = self._meter.read(), self.attempt.address
+        reply.records = self._records
+        return reply
 
     def _wait_until(self, is_done: Callable[[], bool]) -> None:
         while not self._submitter.scheduler.wait_until(is_done, POLL_S):
             self.attempt.check()
 
     def _is_overdue(self) -> bool:
-        return time.monotonic() > self.started + OVERRUN_S
+        limit = CALLS_OVERRUN_S if self._batch.interim else OVERRUN_S
+        return time.monotonic() > self._started + limit
 
-    def run_map(self, entries: list[Any]) -> list[Any]:
-        submitter, items = self._submitter, entries
-        if self._chunk.revisions:  # as plain data, so that the entries still travel in groups
-            revisions = pickle.dumps(self._chunk.revisions)
+    def run_map(self, entries: Sequence[Any]) -> list[Any]:
+        submitter, items, has_interim = self._submitter, entries, bool(self._batch.interim)
+        if self._batch.revisions:  # as plain data, so that the entries still travel in groups
+            revisions = pickle.dumps(self._batch.revisions)
             items = [[revisions, entry] for entry in entries]
         self.maps = [results := MapResults(submitter, submitter.width, wrapped=True)]
         results.finishes_retries = True  # a returned entry would get all its retries again
@@ -133,35 +166,59 @@ class _Batch:
         def is_over() -> bool:
             finished = results.created - results.missing
             is_large = finished * results.result_bytes > OVERRUN_BYTES
-            is_late = self.attempt.is_leaving() or (finished and self._is_overdue())
+            is_late = self.attempt.is_leaving() or (
+                (finished or has_interim) and self._is_overdue()
+            )
             return bool(not results.missing or is_large or is_late)
 
         submit_all(submitter, Supply(self._function, results, items, submitter.payloads))
         self._wait_until(is_over)
         results.stop(UNSTARTED)
-        if self.attempt.is_leaving():  # also those that wait behind the calls of other batches
+        # `stop` spares the entries that a node has claimed, and those behind other batches.
+        if results.missing and (has_interim or self.attempt.is_leaving()):
             submitter.scheduler.cancel(results, UNSTARTED)
-        self._wait_until(lambda: not results.missing)
-        outcomes, self.entry_ns = each_of(submitter, results), results.each_ns
-        if results.failure is not None:
-            for index, outcome in enumerate(outcomes):
-                if isinstance(outcome, WorkerLostError):
-                    outcomes[index] = self._explain(outcome, index, 0)
-        return outcomes
+        reported = results.created
+        while not submitter.scheduler.wait_until(lambda: not results.missing, POLL_S):
+            self.attempt.check()
+            if has_interim and 0 < (missing := results.missing) < reported:
+                with contextlib.suppress(OSError):  # the scheduler may return
+                    self._post_interim(results)
+                    reported = missing
+        outcomes, self._entry_ns = each_of(submitter, results), results.each_ns
+        return outcomes if results.failure is None else self._explain_losses(outcomes)
+
+    def _post_interim(self, results: MapResults) -> None:
+        def read(outcome: Any) -> Any:
+            return self._submitter.read_outcome(outcome)[1] if type(outcome) is Outcome else outcome
+
+        arrived = results.decode_arrived(read).copy()
+        outcomes = [UNSTARTED if one is MISSING else read(one) for one in arrived]
+        reply = self.build_reply(self._explain_losses(outcomes))
+        reply.running = {place for place, one in enumerate(arrived) if one is MISSING}
+        key = f"{self._batch.interim}.{len(self.posted)}"
+        self._batch.open_board().put(key, pickle.dumps(reply, 5))
+        self.posted.append(key)
+
+    def _explain_losses(self, outcomes: list[Any]) -> list[Any]:
+        return [
+            self._explain(one, index, 0) if isinstance(one, WorkerLostError) else one
+            for index, one in enumerate(outcomes)
+        ]
 
     def run_timed(self, entries: list[Any]) -> list[Any]:
         """Run each entry as a map of its own on one node, because a node times a map's items."""
         submitter, outcomes, size = self._submitter, list[Any](), 0
+        continues = self._batch.form.returns_exceptions or self._batch.form.is_of_executor
         while wave := entries[len(outcomes) : len(outcomes) + submitter.width]:
             self.attempt.check()
             self.maps, started = [], time.monotonic()
             for encoded, count in wave:
-                reach = 0 if self._chunk.form.returns_exceptions else count  # of a failure
+                reach = 0 if continues else count  # of a failure
                 results = MapResults(submitter, 1, wrapped=True, whole=True, stop_within=reach)
-                group = self._chunk.revisions, encoded
+                group = self._batch.revisions, encoded
                 self.maps.append(submit_group(submitter, self._function, results, group, count))
             self._wait_until(lambda: not any(results.missing for results in self.maps))
-            self.entry_ns = int((time.monotonic() - started) * 1e9)
+            self._entry_ns = int((time.monotonic() - started) * 1e9)
             for results in self.maps:
                 calls = [
                     self._explain(one, len(outcomes), at)
@@ -177,7 +234,7 @@ class _Batch:
 
     def _explain(self, error: WorkerLostError, index: int, offset: int) -> WorkerLostError:
         """Name the host, the function and the item of a call that has lost its node."""
-        form, first, settings = self._chunk.form, self._chunk.first, self._submitter.settings
+        form, first, settings = self._batch.form, self._batch.first, self._submitter.settings
         running = self._meter.find_running(error.pid)
         cause, line_break, stack = str(error).partition("\n")
         offset = (running or 0) if form.layout == LISTED else offset
@@ -190,7 +247,7 @@ class _Batch:
         if isinstance(error, TaskTimeoutError):
             limit = f"task_timeout={settings.task_timeout:g}"
             text = f"a call ran for longer than {limit} in {place} {attempt} {activity}"
-        elif "was lost" in cause and "to stop another task" not in cause:
+        elif error._is_culprit:
             text = f"a call lost {place} {attempt}: {error.ending} {activity}"
         else:
             text = f"cannot run {call} on host {os.uname().nodename!r}: {cause}"

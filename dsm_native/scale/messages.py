@@ -1,25 +1,21 @@
-"""The messages between the submitter and a host, and the node's side of one call.
+"""The message from the submitter to a host, and the general encoding of values and outcomes.
 
 A worker handles only built-in types and arrays of bytes, so only the nodes and the submitter need
-the program's classes. The type of a call or an outcome says how it is encoded:
+the program's classes. An outcome is `(succeeded, value, revisions)`. The type of an encoded value
+says how it is stored:
 
-    int, float, str, bool, None the only argument, or the result
-    tuple                       several arguments of those types
-    bytes                       a pickled `(args, kwargs)` or `(succeeded, value, revisions)`
-    ndarray                     such a pickle with its large buffers (packing.py)
-    list                        an encoded call and the caller's etcd revisions
-    dict                        a call that the node has unpickled already
+    bytes                       a pickle
+    ndarray                     a pickle with its large buffers (packing.py)
 """
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._etcd.application import observe_revisions, observed_revisions
-from dsm_native._native.open_items import note_failure
 from dsm_native._tasks.scheduling.outcomes import failure, failure_of
 from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
 from dsm_native._tasks.shipping.packing import Parts, pack, split_value, unpack
@@ -32,25 +28,9 @@ from dsm_native.scale.local_handles import (
     refuse_foreign,
 )
 
-PARCEL_BYTES_MIN = 65536  # smaller code is part of each chunk
+PARCEL_BYTES_MIN = 65536  # a smaller value is part of each message
 NUMBERS = frozenset((int, float, bool, type(None)))
 ATOMS = NUMBERS | {str}
-
-
-class Code(NamedTuple):
-    """A function, or an initializer with its arguments.
-
-    Attributes:
-        data: The pickle, or the key of the parcel that has it.
-        parcels: The keys of all parcels that it needs.
-        copy_id: Distinguishes users that must not share an unpickled copy.
-        is_fresh: Whether each call gets its own copy.
-    """
-
-    data: bytes | str
-    parcels: tuple[str, ...] = ()
-    copy_id: bytes = b""
-    is_fresh: bool = False
 
 
 class Stored(NamedTuple):
@@ -67,45 +47,31 @@ class Retained(NamedTuple):
         stored: The pickle of the value and its classes (pool_code.py).
         slot: The name that its versions have in common.
         parcels: The keys of all parcels that it needs.
+        copy_id: Distinguishes users that must not share an unpickled copy.
     """
 
     stored: Stored
     slot: str
     parcels: tuple[str, ...]
+    copy_id: bytes = b""
 
 
-class Chunk:
-    """Calls of one function. Dask would search a tuple or a dataclass for its own tasks."""
+class Batch:
+    """The work for one host. Dask would search a tuple or a dataclass for its own tasks."""
 
     settings: bytes  # the pickle of the cluster's name and options, `retries` and `task_timeout`
-    executor: bytes  # a random identifier
-    initializer: Code | None
-    function: Code
-    calls: Sequence[Any]
-    whole_length: int  # if not 0, `calls` has one encoded list of that many calls, for one node
-    form: Any  # if not None, `calls` is the pickle or the `Source` of a batch (batches.py)
-    name: str  # of an executor's function, for errors
-    first: int  # the position of the first item in its map, or -1 for a single call
+    session: bytes  # a random identifier
+    task: bytes  # the pickled `Task` of batches.py
+    form: Any  # that of the task
+    entries: Any  # their pickle, or its `Source`
+    first: int  # the position of the first item in its map, or -1 for single calls
+    interim: str  # the prefix of the board's keys for interim replies, if the submitter reads any
     revisions: list[tuple[str, int]]
     parcels: list[str]
     handles: set[LocalHandle]
     open_board: OpenBoard
     logs: Any  # the settings of the submitter's logging
     application: str  # names those of etcd that the submitter has open
-
-
-class Reply:
-    """The encoded outcomes of a chunk."""
-
-    def __init__(self, outcomes: list[Any]) -> None:
-        self.outcomes = outcomes
-        self.notices: list[str] = []  # of retries, for the submitter's log
-        self.records: list[bytes] = []  # that the nodes have logged
-
-    def __sizeof__(self) -> int:  # Dask spills results by their size
-        if NUMBERS.issuperset(map(type, self.outcomes)):
-            return 32 * len(self.outcomes)
-        return sum(32 if type(one) in NUMBERS else len(one) for one in self.outcomes)
 
 
 def join_parts(parts: Parts) -> Any:
@@ -119,39 +85,6 @@ def decode(encoded: Any) -> Any:
         return pickle.loads(encoded)
     is_usable = encoded.flags.writeable and encoded.ctypes.data % 16 == 0
     return unpack(encoded if is_usable else encoded.copy())
-
-
-def decode_call(encoded: Any) -> dict[str, Any]:
-    """Unpickle one call."""
-    args, kwargs = decode(encoded)
-    return {"args": args, "kwargs": kwargs}
-
-
-def decode_whole(encoded: Any, revisions: list[tuple[str, int]]) -> list[dict[str, Any]]:
-    """Unpickle the calls of a chunk that runs on one copy."""
-    observe_revisions(revisions)
-    return [{"args": row, "kwargs": {}} for row in decode(encoded)]
-
-
-def run_call(function: Callable[..., Any], _state: object, call: Any) -> Any:
-    """Run an encoded call on a node, and return its encoded outcome."""
-    try:
-        if type(call) is list:
-            call, revisions = call
-            observe_revisions(revisions)
-        if (kind := type(call)) in ATOMS:
-            result = function(call)
-        elif kind is tuple:
-            result = function(*call)
-        else:
-            args, kwargs = call.values() if kind is dict else decode(call)
-            result = function(*args, **kwargs)
-        if not (revisions := observed_revisions()) and type(result) in ATOMS:
-            return result
-        return encode_result(result, revisions)
-    except BaseException as error:  # SystemExit would terminate the engine's worker
-        note_failure()
-        return encode_failure(error)
 
 
 def encode_result(result: Any, revisions: list[tuple[str, int]], extension: Any = None) -> Any:
@@ -183,8 +116,6 @@ def encode_failure(error: BaseException) -> bytes:
 
 def decode_outcome(outcome: Any) -> Any:
     """Return the result of a call, or raise its exception."""
-    if type(outcome) in ATOMS:
-        return outcome
     succeeded, value, revisions = decode(outcome)
     observe_revisions(revisions)
     if succeeded:

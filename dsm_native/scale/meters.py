@@ -1,4 +1,4 @@
-"""Measures the calls of a `HostsPool` on a host, and reads the stacks of its nodes.
+"""Measures the calls of a session on a host, and reads the stacks of its nodes.
 
 A worker has one anonymous file for each recent pool. Each process that runs the worker's calls
 appends a record to it, which only that process writes. The records outlive killed processes, and

@@ -1,12 +1,12 @@
 """Parcels: broadcast values, frozen containers and other large values, which a host fetches once.
 
-The submitter publishes a parcel through the engine, and chunks carry only its key. The first worker
+The submitter publishes a parcel through the engine, and a batch has only its key. The first worker
 of a host that needs it fills an anonymous file whose name has the key. Other processes find that
 file among the descriptors of the cluster's participants, so no directory can become stale.
 
 - A worker searches and fills under a lock of the cluster. A killed worker's incomplete file
   vanishes with it, so every file that is found is complete.
-- A worker holds the file, with a shared `flock`, during its chunks and while the board has the key.
+- A worker holds the file, with a shared `flock`, in its batches and while the board has the key.
 - A node retains the unpickled value while any worker holds the file.
 """
 
@@ -163,11 +163,6 @@ class HostCopy:
 
 _Holds = dict[str, HostCopy]  # those of one board, by key
 _holds = PerProcess(dict[str, _Holds])  # by the name of the board
-
-
-def is_held(key: str) -> bool:
-    """Return whether this worker holds the parcel between its chunks."""
-    return any(key in holds for holds in _holds.get().copy().values())
 
 
 def hold_parcel(cluster: Cluster, board: Board, key: str, source: Source) -> HostCopy:

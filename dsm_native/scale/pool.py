@@ -1,4 +1,4 @@
-"""The interface of `multiprocessing.Pool` on the nodes of all hosts, over a `HostsExecutor`."""
+"""The interface of `multiprocessing.Pool` on the nodes of all hosts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from itertools import chain
 from typing import Any, NoReturn, cast
 
 from dsm_native._base.progress import open_progress
-from dsm_native._base.validation import NODES_MAX, check_count
 from dsm_native._cluster.opening import open as open_cluster
 from dsm_native._cluster.pools.base import BasePool, Call, Callback, Callbacks, Items, Progress
 from dsm_native._cluster.pools.results import AsyncResult, count_known
@@ -24,16 +23,16 @@ from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.exceptions import UsageError
 from dsm_native.mp.report import PoolReport
-from dsm_native.scale.batch_sender import BatchSender, Session
-from dsm_native.scale.batch_sizes import REFRESH_S, Capacity
-from dsm_native.scale.batches import CALL, LISTED, SINGLE, TIMED, Failure, decode_runs
+from dsm_native.scale.batch_sender import BatchSender
+from dsm_native.scale.batch_sizes import CHUNKS_PER_SLOT, REFRESH_S, Capacity
+from dsm_native.scale.batches import LISTED, SINGLE, TIMED, Failure
+from dsm_native.scale.call_queue import CallQueue
 from dsm_native.scale.diagnosis import HOSTS_ANSWER_S, collect_stacks
-from dsm_native.scale.encoding import CHUNKS_PER_SLOT
 from dsm_native.scale.engines import engine_of
-from dsm_native.scale.executor import HostsExecutor
 from dsm_native.scale.host import describe_host
 from dsm_native.scale.pool_code import identify_function
 from dsm_native.scale.repeats import is_mostly_repeated
+from dsm_native.scale.session import Session
 from dsm_native.scale.streams import Advance, Stream, StreamIterator
 
 
@@ -73,15 +72,13 @@ class HostsPool(BasePool[StreamIterator]):
         **options: Any,
     ) -> None:
         _check_arguments(initializer, options)
-        engine, nodes = engine_of(client, "HostsPool"), options.get("nodes")
-        nodes = 1 if nodes is None else check_count("nodes", nodes, 1, NODES_MAX)
-        self._capacity = Capacity(engine, nodes)
-        self._executor = HostsExecutor(
-            client, cluster=cluster, retries=retries, task_timeout=task_timeout, **options
+        engine = engine_of(client, "HostsPool")
+        self._capacity = Capacity(engine, options.get("nodes"))
+        self._session = Session(
+            engine, cluster, retries, task_timeout, initializer, initargs, options
         )
-        self._session = Session(self._executor, initializer, tuple(initargs))
+        self._calls = CallQueue(self._session, self._capacity)
         self._process_count = 0, 0.0  # with the time at which it is due again
-        self._is_timed = task_timeout is not None
         self._streams: WeakSet[Stream] = WeakSet()  # their threads keep the unfinished ones alive
         self._unfinished: dict[Future[Any], AsyncResult] = {}
         self._callbacks = ThreadPoolExecutor(1, "dsm callbacks")
@@ -90,8 +87,8 @@ class HostsPool(BasePool[StreamIterator]):
     def _processes(self) -> int:
         """The number of nodes on the present hosts, at least 1. Samplers size their maps by it."""
         if time.monotonic() >= self._process_count[1]:
-            executor = self._executor
-            answers = executor._engine.ask_hosts(describe_host, executor._settings, HOSTS_ANSWER_S)
+            session = self._session
+            answers = session.engine.ask_hosts(describe_host, session.settings, HOSTS_ANSWER_S)
             hosts = dict(one for one in answers.values() if not isinstance(one, BaseException))
             self._process_count = sum(hosts.values()) or 1, time.monotonic() + REFRESH_S
         return self._process_count[0]
@@ -99,27 +96,13 @@ class HostsPool(BasePool[StreamIterator]):
     # ---- one call --------------------------------------------------------------------------------
 
     def _apply(self, func: Call, args: Any, kwds: Any, callbacks: Callbacks) -> AsyncResult:
-        call: Future[Any] = Future()
         try:
-            sender = BatchSender(self._session, func, CALL)
-            batch = sender.send([sender.pack((tuple(args), dict(kwds)))])
+            call = self._calls.submit(func, tuple(args), dict(kwds))
         except UsageError:
             raise
         except Exception as error:  # as in `multiprocessing`, an unpicklable call fails its result
-            call.set_exception(error)
-        else:
-            batch.add_done_callback(partial(self._schedule_decoding, call, [sender]))
+            (call := Future()).set_exception(error)
         return self._track(call, *callbacks)
-
-    def _schedule_decoding(
-        self, call: Future[Any], senders: list[BatchSender], batch: Future[Any]
-    ) -> None:
-        """Unpickle the result in another thread, so that the engine's thread stays free."""
-        compute = partial(_decode_call, senders.pop(), batch)  # the future retains its callbacks
-        try:
-            self._executor._reader.submit(_resolve, call, compute)
-        except RuntimeError:  # the pool has ended, or the interpreter is exiting
-            _resolve(call, compute)
 
     def _track(
         self, call: Future[Any], callback: Callback, error_callback: Callback
@@ -202,7 +185,7 @@ class HostsPool(BasePool[StreamIterator]):
         self, func: Call, items: Any, size: int, is_star: bool, returns: bool, **options: Any
     ) -> Stream:
         self._check_running()  # reading the input may have taken long
-        layout = SINGLE if size == 1 else TIMED if self._is_timed or returns else LISTED
+        layout = SINGLE if size == 1 else TIMED if self._session.is_timed or returns else LISTED
         count = _count_items(items)  # 0 for an iterator
         size = min(size, GROUP_MAX) if layout == TIMED else size
         sender = BatchSender(self._session, func, layout, size, is_star, bool(returns))
@@ -228,7 +211,7 @@ class HostsPool(BasePool[StreamIterator]):
         Another thread may call this. It sends a signal to each node that runs a call of the pool,
         and waits at most 15 seconds for the hosts.
         """
-        return collect_stacks(self._executor._engine, self._executor._id)
+        return collect_stacks(self._session.engine, self._session.id)
 
     # ---- shutdown --------------------------------------------------------------------------------
 
@@ -240,8 +223,7 @@ class HostsPool(BasePool[StreamIterator]):
             stream.join()
         for result in self._unfinished.copy().values():
             result.wait()
-        self._executor.shutdown()
-        self._session.close()
+        self._close_session()
         self._callbacks.shutdown()
 
     def _cancel_calls(self) -> None:
@@ -252,10 +234,17 @@ class HostsPool(BasePool[StreamIterator]):
             stream.stop(ValueError("Pool not running"))
         for stream in streams:
             stream.join()
-        self._executor.abandon()
-        self._executor.shutdown()
-        self._session.close()
+        self._calls.close()
+        self._calls.cancel_waiting()
+        self._session.cancel_batches()
+        self._close_session()
         self._callbacks.shutdown(wait=False)  # a callback may be the caller
+
+    def _close_session(self) -> None:
+        self._calls.close()
+        self._calls.join()
+        self._session.await_batches()
+        self._session.close()
 
     def __reduce__(self) -> NoReturn:
         raise NotImplementedError("pool objects cannot be passed between processes or pickled")
@@ -276,13 +265,6 @@ def _count_items(items: Any) -> int:
     with contextlib.suppress(OverflowError):  # a huge range
         return len(items) if type(items) in (list, tuple, range) else 0
     return 0
-
-
-def _decode_call(sender: BatchSender, batch: Future[Any]) -> Any:
-    (run,) = decode_runs(sender.receive(batch).outcomes, sender.form, -1)
-    if isinstance(run, Failure):
-        raise run.error
-    return run[0]
 
 
 def _collect(

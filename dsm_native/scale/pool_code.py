@@ -1,4 +1,4 @@
-"""Pickles the functions, classes and initializer of a `HostsPool` for its nodes (pool_state.py).
+"""Pickles the functions, classes and initializer of a session for its nodes (pool_state.py).
 
 A callable with state is sent in two parts. A node retains the script's definitions with their
 globals, and unpickles the small rest for each chunk. A loop over `partial(step, weights)` therefore
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from posix import urandom
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
@@ -109,11 +110,18 @@ class PoolCode:
         assert sent is not None
         return sent
 
-    def send_function(self, function: Any) -> tuple[Sent, Stored | None]:
-        """Return a callable or its definitions, and in the second case the rest of it."""
+    def send_function(self, function: Any, copies: str = "") -> tuple[Sent, Stored | None]:
+        """Return a callable or its definitions, and in the second case the rest of it.
+
+        Each entry gets a copy of a callable with state. If `copies` is "chunk", that also holds for
+        a closure. If it is "map", all entries of this map share one copy on each node.
+        """
         slot = identify_function(function)
+        if copies == "map":
+            whole = self.send_whole(function, slot)
+            return whole._replace(retained=whole.retained._replace(copy_id=urandom(16))), None
         if not has_state(function):
-            return self.send_whole(function, slot), None
+            return self.send_whole(Afresh(function) if copies else function, slot), None
         needs, found = Needs(self._engine), _Parts()
         parts = needs.split(function, references=found.restart)
         sent = None if found.has_captured_state() else self.send(found.definitions, slot, found)

@@ -1,4 +1,4 @@
-"""The state of a `HostsPool` on one node: its initializer's globals, and its recent functions.
+"""The state of a session on one node: its initializer's globals, and its recent functions.
 
 A cluster holds that state for each submitting process. Several workers of the engine submit a
 pool's calls, so a node holds it here instead, by the pool's key and the functions' pickles.
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.retention import get_retained, retain
+from dsm_native._cluster.worker.runner import TaskRunner
 from dsm_native._native import open_items, upstream
 from dsm_native._native import steady_time as time
 from dsm_native._store import attached
@@ -99,7 +100,7 @@ class PoolState:
     """What a node retains for one pool. The polling thread only removes values."""
 
     def __init__(self) -> None:
-        self.is_set_up = False
+        self.setup: tuple[int, Namespaces] | None = None  # of the initializer, once it has run
         self.classes: dict[int, type] = {}  # of the initializer, as in `Loaded`
         self._shared: Namespaces | None = None  # if the initializer uses the script
         self._values: dict[Retained, Loaded] = {}  # the most recently used one is last
@@ -112,7 +113,7 @@ class PoolState:
             return call
 
         try:
-            (shared := Namespaces()).initialize(decode)
+            key = TaskRunner.current.initialize_inside(shared := Namespaces(), decode)
         except KeyboardInterrupt:
             raise
         except BaseException as error:
@@ -123,7 +124,8 @@ class PoolState:
                 f"{os.uname().nodename!r}:\n{failure(error)[1]}"
             ) from None
         open_items.settle(False)  # its items belong to the worker, and not to the first call
-        self._shared, self.is_set_up = shared if shared.shared or shared.classes else None, True
+        self._shared = shared if shared.shared or shared.classes else None
+        self.setup = key, shared
 
     def load(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """Decode arguments, whose functions share the globals of the initializer."""
@@ -139,7 +141,8 @@ class PoolState:
             if versions:  # the functions and globals of an old one are in cycles
                 garbage.collect_if_grown()
             namespaces = self._shared or Namespaces()
-            pair, restorers = namespaces.load_retained(load_stored, retained.stored)
+            load = partial(namespaces.load_retained, load_stored, retained.stored)
+            pair, restorers = TaskRunner.current.load_code(load)
             loaded = Loaded(pair[0], pair[1], namespaces, restorers)
         self._values[retained] = loaded
         return loaded
@@ -156,7 +159,7 @@ class PoolState:
         The namespaces stay intact. The initializer may have installed a function that outlasts the
         pool, such as a filter of `logging`.
         """
-        self.classes, self._shared, self._values = {}, None, {}
+        self.classes, self.setup, self._shared, self._values = {}, None, None, {}
         forget_types()
         for clear_cache in upstream.find("typing:_cleanups", ()):
             clear_cache()

@@ -1,8 +1,8 @@
-"""One map of a `HostsPool`, from its input to its results.
+"""One map of a pool or an executor, from its input to its results.
 
-The feeder thread reads and encodes the input, which may block or depend on earlier results. The
-dispatcher thread sends batches and decodes replies. Chunks are numbered in the input's order, and
-each is in exactly one place:
+A pool's feeder thread reads and encodes the input, which may block or depend on earlier results.
+For an executor, the program's thread is the feeder. The dispatcher thread sends batches and decodes
+replies. Chunks are numbered in the input's order, and each is in exactly one place:
 
     _fresh -> _unsent -> _running -> _finished -> the reader
                  ^----------'  if its host has not started it
@@ -13,14 +13,15 @@ the program or the engine runs under it.
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import math
 import multiprocessing
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from concurrent.futures import CancelledError, Future
 from contextlib import AbstractContextManager, ExitStack
 from itertools import chain, islice
 from multiprocessing.pool import IMapIterator
@@ -32,7 +33,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.scale.batch_sender import BatchSender
-from dsm_native.scale.batch_sizes import BatchSizes, Capacity, Demand, Host
+from dsm_native.scale.batch_sizes import ENTRIES_MAX, BatchSizes, Capacity, Demand, Host
 from dsm_native.scale.batches import (
     BATCH_BYTES,
     BATCH_S,
@@ -43,11 +44,13 @@ from dsm_native.scale.batches import (
     count_chunks,
     decode_runs,
 )
-from dsm_native.scale.messages import NUMBERS, Reply
+from dsm_native.scale.host_batches import BatchReply
+from dsm_native.scale.messages import NUMBERS
 
 TICK_S = 0.01  # between two checks of an incomplete batch
 FILL_S = 0.2  # after which an incomplete batch is sent
 TICK_CHUNKS_MIN = 20  # an input that yields fewer per tick is not waited for
+FEED_CHUNKS_MAX = 4 * ENTRIES_MAX  # in one list of `_unsent`, whose rest each batch copies
 UNREAD_BYTES_PER_SLOT = 4 * BATCH_BYTES
 RUN_BYTES, RESULT_BYTES = 1 << 16, 64  # that an unread run and result count as, besides their data
 Advance = Callable[[int], None]
@@ -57,7 +60,7 @@ class Stream:
     """Runs the chunks of an input, and provides their results in runs.
 
     Args:
-        sender: The map's function and executor.
+        sender: The map's function and session.
         capacity: That of the pool.
         is_ordered: False to provide the runs as they arrive.
         buffersize: The most chunks that are taken and not yet read, or 0.
@@ -65,6 +68,8 @@ class Stream:
         total: The expected number of chunks, or 0.
         function: As for `BatchSizes`.
         stops_at_loss: Whether a `WorkerLostError` ends the map at once.
+        first: The number of the first chunk.
+        batch_max: The most chunks in a batch.
     """
 
     def __init__(
@@ -77,43 +82,76 @@ class Stream:
         total: int = 0,
         function: Hashable = None,
         stops_at_loss: bool = False,
+        first: int = 0,
+        batch_max: int = ENTRIES_MAX,
     ) -> None:
         self._sender, self._capacity, self._total = sender, capacity, total
-        self._sizes = BatchSizes(capacity, total, function)
+        self._sizes = BatchSizes(capacity, total, function, batch_max)
         self._is_ordered, self._buffersize, self._block = is_ordered, buffersize, block
-        self._form, self._stops_at_loss = sender.form, stops_at_loss
+        self.form, self._stops_at_loss = sender.form, stops_at_loss
         self._last_chunk = -1, 0  # the number and the length of a chunk that is shorter
         self._unreported = 0  # finished items that `take_run` has not passed to `advance`
         self._changed = threading.Condition()
         self._fresh: list[Any] = []
-        self._unsent: list[tuple[int, list[Any]]] = []  # a heap, by the first chunk's number
-        self._running: dict[Future[Reply], tuple[int, list[Any]]] = {}
-        self._places: dict[Future[Reply], tuple[Host | None, float]] = {}  # with their start times
-        self._replied: deque[Future[Reply]] = deque()
+        self._unsent: list[tuple[int, Sequence[Any]]] = []  # a heap, by the first chunk's number
+        self._running: dict[Future[BatchReply], tuple[int, Sequence[Any]]] = {}
+        self._places: dict[
+            Future[BatchReply], tuple[Host | None, float]
+        ] = {}  # with their start times
+        self._replied: deque[Future[BatchReply]] = deque()
         self._finished: dict[int, tuple[Run, int]] = {}  # with their bytes, by place in the output
         self._first_failures: dict[int, int] = {}  # by block
         # The numbers of chunks that have left `_fresh`, have finished, have left `_finished`, and
         # have been read.
-        self._numbered = self._arrived = self._provided = self._read = 0
+        self._numbered = self._arrived = self._provided = self._read = self._first = first
         self._unread_bytes = self._batch_count = self._in_flight = self._seen_count = 0
         self._seen_at = self._flushed_at = time.monotonic()
-        self._is_feeding = self._is_bounded = self._is_wanted = self._cancels = True
-        self._is_filling = self._is_exhausted = False
+        self._is_feeding = self._is_bounded = self._is_wanted = True
+        self._is_filling = self._is_exhausted = self._is_withdrawn = self._is_over = False
+        self._cancel: Callable[[Future[BatchReply]], object] = Future.cancel  # after a stop
         self._ending: BaseException | None = None  # the reason for a stop
-        self._is_over = threading.Event()
 
     def start(self, items: Iterable[Any]) -> None:
         """Start both threads."""
-        chunks = items if self._form.layout == SINGLE else self._cut_chunks(items)
+        chunks = items if self.form.layout == SINGLE else self._cut_chunks(items)
         threading.Thread(
             target=self._feed, args=[chunks, self._sender], name="dsm feeder", daemon=True
         ).start()
         threading.Thread(target=self._dispatch, name="dsm batches", daemon=True).start()
 
+    def start_unfed(self) -> None:
+        """Start the dispatcher for a caller of `feed`. Unread results never pause it."""
+        self._is_bounded = False
+        threading.Thread(target=self._dispatch, name="dsm batches", daemon=True).start()
+
     # ---- the feeder ------------------------------------------------------------------------------
 
+    def feed(self, chunks: Iterable[Any], sender: BatchSender) -> int:
+        """Encode chunks in this thread, and return their number. `flush` must follow."""
+        with self._changed:
+            start = self._numbered
+            if type(chunks) is range and chunks:  # its slices take no memory
+                self._add_unsent(chunks)
+                return len(chunks)
+        is_over: list[None] = []
+        rest = chain(chunks, iter(lambda: is_over.append(None), None))
+        while True:
+            self._encode(islice(rest, FEED_CHUNKS_MAX), sender, raises=True)
+            with self._changed:
+                if is_over or self._ending is not None:
+                    return self._numbered + len(self._fresh) - start
+                self._flush()
+
+    def flush(self, is_last: bool = False) -> None:
+        """Have all chunks of `feed` sent."""
+        with self._changed:
+            self._flush()
+            if is_last:
+                self._is_feeding, self._is_exhausted = False, True
+                self._sizes.total = self._sizes.total or self._numbered - self._first
+
     def _cut_chunks(self, items: Iterable[Any]) -> Iterator[list[Any]]:
-        rest, size, number = iter(items), self._form.chunksize, 0
+        rest, size, number = iter(items), self.form.chunksize, 0
         while chunk := list(islice(rest, size)):
             if len(chunk) < size:
                 self._last_chunk = number, len(chunk)
@@ -121,7 +159,7 @@ class Stream:
             number += 1
 
     def _count_items(self, start: int, count: int) -> int:
-        (last, length), size = self._last_chunk, self._form.chunksize
+        (last, length), size = self._last_chunk, self.form.chunksize
         return count * size - (size - length) * (start <= last < start + count)
 
     def _feed(self, chunks: Iterable[Any], sender: BatchSender) -> None:
@@ -166,7 +204,7 @@ class Stream:
         limit = UNREAD_BYTES_PER_SLOT * self._capacity.slots
         return self._is_bounded and not self._buffersize and self._unread_bytes >= limit
 
-    def _encode(self, chunks: Iterator[Any], sender: BatchSender) -> None:
+    def _encode(self, chunks: Iterator[Any], sender: BatchSender, raises: bool = False) -> None:
         """Encode each chunk before the next is taken, because the input may reuse its object."""
         append, size = self._fresh.append, 0
         dump: Any = sender.pack if sender.form.layout == TIMED else sender.pickler.dump
@@ -178,6 +216,8 @@ class Stream:
                     is_plain = type(chunk) is str and len(chunk) < BATCH_BYTES
                     entry = chunk if is_plain else dump(chunk) or sender.pack(chunk)
                 except Exception as error:
+                    if raises:
+                        raise
                     self._fail_next(error)
                     return
                 append(entry)
@@ -190,7 +230,7 @@ class Stream:
     def _fail_next(self, error: BaseException, is_of_input: bool = False) -> None:
         with self._changed:
             self._flush()
-            if self._form.layout == SINGLE and not is_of_input:
+            if self.form.layout == SINGLE and not is_of_input:
                 note_item(error, self._numbered)
             self._numbered += 1
             self._finish(self._numbered - 1, [Failure(error)], is_of_input=is_of_input)
@@ -198,10 +238,13 @@ class Stream:
     def _flush(self) -> None:
         if entries := self._fresh[:]:
             del self._fresh[: len(entries)]
-            heapq.heappush(self._unsent, (self._numbered, entries))
-            self._numbered += len(entries)
+            self._add_unsent(entries)
         self._seen_count, self._flushed_at = 0, time.monotonic()
         self._changed.notify_all()
+
+    def _add_unsent(self, entries: Sequence[Any]) -> None:
+        heapq.heappush(self._unsent, (self._numbered, entries))
+        self._numbered += len(entries)
 
     # ---- the dispatcher --------------------------------------------------------------------------
 
@@ -213,11 +256,14 @@ class Stream:
         except BaseException as error:
             self.stop(error)
         try:
-            while self._running and self._cancels:
-                self._running.popitem()[0].cancel()
+            while self._running:
+                with contextlib.suppress(Exception):  # the connection is lost
+                    self._cancel(self._running.popitem()[0])
         finally:
             del self._sender  # with its parcels, although the program may retain the iterator
-            self._is_over.set()
+            with self._changed:
+                self._is_over = True
+                self._changed.notify_all()
 
     def _step(self, demand: Demand) -> bool:
         """Receive a reply, send a batch or wait. Return whether the map continues."""
@@ -226,6 +272,9 @@ class Stream:
             self._receive(self._replied.popleft())
             return True
         with self._changed:
+            while self._is_withdrawn and self._unsent:
+                start, entries = heapq.heappop(self._unsent)
+                self._finish(start, [Failure(CancelledError(), len(entries))])
             if self._ending is not None or not (self._is_feeding or self._arrived < self._numbered):
                 return False
             window, host = self._sizes.window, self._sizes.follow(self._places.values())
@@ -245,6 +294,8 @@ class Stream:
             self._running[future], self._places[future] = batch, (host, time.monotonic())
             self._in_flight += len(entries)
             future.add_done_callback(self._note_reply)
+            if self._is_withdrawn and self._capacity.engine.withdraw(future):  # during the send
+                future.cancel()
         return True
 
     def _report_demand(self, demand: Demand) -> None:
@@ -258,7 +309,7 @@ class Stream:
     def _wait(self) -> None:
         self._changed.wait(TICK_S if self._is_filling and self._is_feeding else BATCH_S)
 
-    def _take_batch(self) -> tuple[int, list[Any]] | None:
+    def _take_batch(self) -> tuple[int, Sequence[Any]] | None:
         if self._batch_count >= self._sizes.window:
             return None
         if not self._unsent and self._is_input_slow():
@@ -270,7 +321,7 @@ class Stream:
             return None
         heapq.heappop(self._unsent)
         size = self._sizes.size
-        if len(entries) < 2 * size:  # the size varies a little with each reply
+        if len(entries) < 1.5 * size:  # the size varies a little with each reply
             return start, entries
         heapq.heappush(self._unsent, (start + size, entries[size:]))
         return start, entries[:size]
@@ -282,7 +333,7 @@ class Stream:
         growth, self._seen_count, self._seen_at = count - self._seen_count, count, now
         return count > 0 and (growth < TICK_CHUNKS_MIN or now > self._flushed_at + FILL_S)
 
-    def _skip_block(self, start: int, entries: list[Any]) -> None:
+    def _skip_block(self, start: int, entries: Sequence[Any]) -> None:
         count = min(len(entries), self._block - start % self._block)
         with self._changed:
             self._batch_count -= 1
@@ -290,12 +341,12 @@ class Stream:
             if rest := entries[count:]:
                 heapq.heappush(self._unsent, (start + count, rest))
 
-    def _note_reply(self, future: Future[Reply]) -> None:
+    def _note_reply(self, future: Future[BatchReply]) -> None:
         with self._changed:
             self._replied.append(future)
             self._changed.notify_all()
 
-    def _receive(self, future: Future[Reply]) -> None:
+    def _receive(self, future: Future[BatchReply]) -> None:
         start, entries = self._running.pop(future)
         self._in_flight -= len(entries)
         del self._places[future]
@@ -309,7 +360,7 @@ class Stream:
         outcomes, decoded, offset = iter(reply.outcomes), [], 0
         for count, has_run in reply.spans:
             taken = list(islice(outcomes, count * has_run))
-            decoded.append(decode_runs(taken, self._form, start + offset))
+            decoded.append(decode_runs(taken, self.form, start + offset))
             offset += count
         offset = 0
         with self._changed:
@@ -344,8 +395,8 @@ class Stream:
     def _place_failure(self, start: int, failure: Failure) -> Run:
         """Return the run for failed chunks. Their exception may take the place of each item."""
         error, numbers = failure.error, range(start, start + failure.length)
-        if self._form.returns_exceptions:
-            if self._form.layout == SINGLE:
+        if self.form.returns_exceptions:
+            if self.form.layout == SINGLE:
                 return [error] * failure.length
             return [[error] * self._count_items(number, 1) for number in numbers]
         if self._stops_at_loss and isinstance(error, WorkerLostError):
@@ -405,21 +456,46 @@ class Stream:
     def drop_reader(self) -> None:
         """End a map that has a `buffersize`. Any other continues and discards its results."""
         if self._buffersize:
-            self._cancels = False  # or the running calls would be interrupted
-            self.stop(ValueError("cannot read the results: their iterator was dropped"))
+            error = ValueError("cannot read the results: their iterator was dropped")
+            self.stop(error, lambda _: None)  # the running calls continue
         else:
             self._is_wanted = False
             self.lift_bound()
 
-    def stop(self, error: BaseException) -> None:
-        """Cancel the unfinished chunks. The reader gets the error in place of the first of them."""
+    def stop(self, error: BaseException, cancel: Callable[[Any], object] = Future.cancel) -> None:
+        """Send no more batches, and pass the running ones to `cancel`.
+
+        The reader gets the error in place of the first unfinished chunk.
+        """
         with self._changed:
-            self._ending = self._ending or error
+            self._ending, self._cancel = self._ending or error, cancel
             self._changed.notify_all()
 
+    def cancel_unsent(self) -> None:
+        """Fail the chunks that are in no batch, from now on, with CancelledError."""
+        with self._changed:
+            self._is_withdrawn = True
+            self._changed.notify_all()
+
+    def is_over(self) -> bool:
+        """Return whether the input has ended, and all chunks have finished or are cancelled."""
+        return self._is_over
+
     def join(self) -> None:
-        """Wait until all chunks have finished or are cancelled."""
-        self._is_over.wait()
+        """Wait for `is_over`."""
+        with self._changed:
+            self._changed.wait_for(self.is_over)
+
+    def await_fed(self, is_connected: Callable[[], bool] = lambda: True) -> None:
+        """Like `join`, but only wait for the chunks that `feed` has received."""
+
+        def is_idle() -> bool:
+            return self._is_over or (self._is_feeding and self._arrived == self._numbered)
+
+        while is_connected():
+            with self._changed:
+                if self._changed.wait_for(is_idle, FILL_S):
+                    return
 
 
 class StreamIterator(IMapIterator):  # type: ignore[type-arg]

@@ -34,6 +34,7 @@ from test_hosts import *  # noqa: E402, F403
 # CI runs all of these tests on Dask, and on Ray only those that depend most on the engine.
 ON_RAY_IN_CI = ("behaves_like", "find_their_hosts", "errors_come", "cancelled", "host_is_killed")
 ON_RAY_IN_CI += ("one_copy_per_host", "engine_futures", "one_parcel", "large_argument")
+ON_RAY_IN_CI += ("blocked_call",)
 if SAMPLED:
     for test in [name for name in globals() if name.startswith("test_")]:
         if not any(part in test for part in ON_RAY_IN_CI):

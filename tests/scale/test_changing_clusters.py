@@ -15,7 +15,8 @@ from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native._store import attached
-from dsm_native.scale import HostsExecutor, HostsPool, dask_attempts, host
+from dsm_native.scale import HostsExecutor, HostsPool, dask_attempts
+from dsm_native.scale.pool_code import identify_function
 
 distributed = pytest.importorskip("distributed")
 
@@ -138,14 +139,14 @@ def test_each_batch_job_on_a_host_has_its_own_cluster(tmp_path):
             assert pool.map(find_job, [0]) == [("2", "hosts.2")]
 
 
-def test_retiring_worker_leaves_the_unstarted_calls_of_a_chunk_to_another(dask, name, tmp_path):
+def test_retiring_worker_leaves_the_unstarted_calls_of_a_batch_to_another(dask, name, tmp_path):
     dask.scale(1)
     with (
         distributed.Client(dask, set_as_default=False) as client,
         HostsExecutor(client, cluster=name, nodes=1, linger=0) as pool,
-        mock.patch.object(host, "Unfinished", wraps=dask_attempts.Unfinished) as unfinished,
     ):
-        results = pool.map(partial(hold, tmp_path), range(6), chunksize=6)
+        pool._capacity.speeds[identify_function(hold), 1] = 1e-6, 6  # as after a quick map
+        results = pool.map(partial(hold, tmp_path), range(6))
         eventually((tmp_path / "starts").exists, "the first call starts")
         (worker,) = dask.workers.values()
         (attempt,) = worker.plugins["dsm_attempts"].attempts.values()
@@ -154,7 +155,8 @@ def test_retiring_worker_leaves_the_unstarted_calls_of_a_chunk_to_another(dask, 
             polls = is_leaving.call_count
             eventually(lambda: is_leaving.call_count > polls + 1, "the attempt sees the closing")
         (tmp_path / "open").touch()
-        assert (list(results), unfinished.call_args.args) == (list(range(6)), ({0: 0},))
+        assert list(results) == list(range(6))
+        assert attempt.reply.spans == [(1, True), (5, False)]
     assert (tmp_path / "starts").read_text().split() == [*"012345"]
 
 

@@ -6,7 +6,7 @@ import pytest
 from processes import TIMEOUT_S, eventually
 
 from dsm_native import UsageError
-from dsm_native.scale import HostsExecutor, parcels
+from dsm_native.scale import HostsExecutor, session
 
 
 def test_finished_calls_leave_the_scheduler_while_the_program_has_their_futures(hosts):
@@ -65,10 +65,11 @@ def test_large_function_is_sent_again_after_the_scheduler_has_dropped_it(hosts, 
     def measure(data=bytes(100_000)):
         return len(data)
 
-    monkeypatch.setattr(parcels, "CHECK_S", 0)
+    monkeypatch.setattr(session, "CHECK_S", 0)
     with HostsExecutor(hosts.client, linger=0, nodes=1) as pool:
         first, second = (pool.at(host=name) for name in pool._engine.hosts())
         assert first.submit(measure).result() == 100_000
-        for _, parcel in pool._functions._large.values():
-            pool._engine.board.delete(parcel.key)  # as when the scheduler has lost the client
+        key, code = pool._session.open()
+        for parcel in key, *code.store._indexes:  # as when the scheduler has lost the client
+            pool._engine.board.delete(parcel.key)
         assert second.submit(measure).result() == 100_000

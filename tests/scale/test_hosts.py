@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import pickle
+import queue
 import signal
 import sys
 import threading
 import time
 from concurrent import futures
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
 from etcd_members import etcd
-from processes import eventually, run
+from processes import TIMEOUT_S, eventually, run
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor
 from dsm_native.scale.dask_attempts import install_attempts
-from dsm_native.scale.messages import Reply
+from dsm_native.scale.host_batches import BatchReply
 
 
 @pytest.fixture
@@ -50,24 +53,45 @@ def test_hosts_executor_behaves_like_other_executors(pool, tmp_path):
 
 
 class Idle:
-    """An engine whose only chunk is controlled by the test."""
+    """An engine with one slot, whose batches are controlled by the test."""
 
-    open_board = None
+    client = open_board = None
+    has_central_scheduler = can_withdraw = True
 
     def __init__(self):
-        self.chunk = futures.Future()
+        self.board, self.batches = mock.Mock(select=lambda _: []), queue.Queue()
 
-    def submit(self, host, retries, run, *arguments):
-        return self.chunk
+    def submit(self, workers, retries, run, batch):
+        self.batches.put(future := futures.Future())
+        future.entries, future.retries = pickle.loads(batch.entries), retries
+        return future
 
-    def withdraw(self, chunk):
-        return chunk is self.chunk
+    def take(self):
+        return self.batches.get(timeout=TIMEOUT_S)
+
+    def count_slots(self):
+        return {"worker": 1}
+
+    def withdraw(self, batch):
+        return True
 
     def is_loss(self, error):
         return False
 
     def watch_connection(self):
         return bool
+
+    def publish(self, key, pieces):
+        return None
+
+    def create_backlog(self):
+        return None
+
+
+def finish(batch, seconds=0.001):
+    reply = BatchReply([1] * len(batch.entries), seconds, 0, 1)
+    reply.readings, reply.worker, reply.host = {}, "worker", "host"
+    batch.set_result(reply)
 
 
 @pytest.fixture
@@ -78,14 +102,10 @@ def idle(monkeypatch):
 
 
 def test_all_results_are_available_after_shutdown(idle):
-    """An engine may run its callbacks only after its futures are done."""
-    over = threading.Event()
-    idle.chunk.add_done_callback(lambda _: over.wait(0.5))  # until `shutdown` returns, if it does
     with HostsExecutor(None) as pool:
         future = pool.submit(abs, 1)
-        threading.Thread(target=idle.chunk.set_result, args=(Reply([1]),)).start()
-    over.set()
-    assert future.result(20) == 1
+        threading.Thread(target=finish, args=[idle.take()]).start()
+    assert future.result(0) == 1
     with pytest.raises(RuntimeError, match="after shutdown"):
         pool.submit(abs, 1)
 
@@ -104,9 +124,78 @@ def test_unsupported_task_control_is_refused(idle):
 
 def test_call_that_has_not_started_can_be_cancelled(idle):
     pool = HostsExecutor(None)
-    future = pool.submit(abs, 1)
+    sent = [pool.submit(abs, 1) for _ in range(9)]  # two are in batches
+    results = pool.map(abs, range(9))
+    assert sent[0].cancel()
+    assert sent[-1].cancel()
     pool.shutdown(cancel_futures=True)
-    assert future.cancelled()
+    assert futures.wait(sent, 0).done == {one for one in sent if one.cancelled()} == {*sent}
+    with pytest.raises(futures.CancelledError):
+        next(results)
+
+
+@pytest.mark.parametrize(("seconds", "size"), [(0.0001, 8), (1, 1)])
+def test_only_quick_calls_share_a_batch(idle, seconds, size):
+    pool = HostsExecutor(None)
+    sent = [pool.submit(abs, 1) for _ in range(11)]
+    assert sent[5].cancel()
+    finish(idle.take(), seconds)
+    assert [len(idle.take().entries) for _ in range(2)] == [1, size]
+    pool.abandon()
+    pool.shutdown()
+
+
+def test_calls_of_a_lost_batch_use_one_retry_each(idle):
+    pool = HostsExecutor(None, retries=1)
+    sent = [pool.submit(abs, 1) for _ in range(9)]
+    finish(idle.take())
+    second = idle.take()
+    for _ in range(2):
+        batch = idle.take()
+        assert (len(batch.entries), batch.retries, second.retries) == (7, 0, 1)
+        batch.set_exception(dsm.WorkerLostError())
+    finish(second)
+    pool.shutdown()
+    assert [type(one.exception()) for one in sent[2:]] == [dsm.WorkerLostError] * 7
+
+
+def test_many_calls_of_several_functions_get_their_own_outcomes(pool):
+    def halve(number, *, by=2):
+        return number // by
+
+    sent = [
+        (pool.submit(abs, -n), pool.submit(halve, n, by=n % 50), pool.submit(lambda n=n % 3: [n]))
+        for n in range(120)
+    ]
+    for n, (first, second, third) in enumerate(sent):
+        assert (first.result(), third.result()) == (n, [n % 3])
+        if n % 50:
+            assert second.result() == n // (n % 50)
+        else:
+            assert type(second.exception()) is ZeroDivisionError
+            assert not hasattr(second.exception(), "__notes__")
+
+
+def test_blocked_call_holds_up_no_other_call_of_its_batch(pool, tmp_path, caplog, monkeypatch):
+    def work(number):
+        (tmp_path / str(number)).touch(exist_ok=False)
+        logging.getLogger("work").warning("%d", number)
+        if number == 150:
+            eventually((tmp_path / "go on").exists, "the test goes on", timeout_s=60)
+        return bytes(100_000 if number == 149 else 1)
+
+    monkeypatch.setattr("dsm_native.scale.call_queue.CALLS_S", 1000)  # on a busy machine too
+    pool.submit(int).result()
+    sent = [pool.submit(work, number) for number in range(200)]
+    blocked = sent.pop(150)
+    assert not futures.wait(sent, 30).not_done
+    assert sum(len(one.result()) for one in sent) == 100_198
+    assert {*map(str, range(200))} - {*caplog.messages} <= {"150"}
+    eventually((tmp_path / "150").exists, "the blocked call starts")
+    assert not blocked.cancel()
+    (tmp_path / "go on").touch()
+    assert blocked.result() == b"\0"
+    assert sum(record.name == "work" for record in caplog.records) == 200
 
 
 def test_shutdown_returns_when_its_calls_are_abandoned(idle):
@@ -295,13 +384,29 @@ def test_only_the_items_of_one_map_share_a_copy_of_a_callable_object(pool):
     assert [next(pool.map(Count(), [0])) for _ in range(5)] == [1] * 5
 
 
-def test_default_chunks_have_at_most_a_thousand_calls(idle):
-    sizes = []
-    idle.slots = lambda: 1
-    idle.submit = lambda *arguments: sizes.append(len(arguments[3].calls)) or idle.chunk
-    HostsExecutor(None).map(abs, range(20_000))
-    HostsExecutor(None).map(abs, range(5000), chunksize=3000)
-    assert sizes == [1000] * 20 + [3000, 2000]
+@pytest.mark.parametrize(("chunksize", "is_shared"), [(None, True), (10, True), (1, False)])
+def test_quick_items_share_a_batch_unless_the_chunksize_is_one(idle, chunksize, is_shared):
+    with HostsExecutor(None) as pool:
+        results, sizes = pool.map(abs, range(20), chunksize=chunksize), []
+        while sum(sizes) < 20:
+            sizes.append(len((batch := idle.take()).entries))
+            finish(batch)
+    assert (max(sizes) > 1, list(results)) == (is_shared, [1] * 20)
+
+
+@pytest.mark.parametrize("buffersize", [None, 2])
+def test_only_later_chunks_of_a_map_share_an_object(pool, buffersize):
+    def count(own):
+        own.append(0)
+        return len(own) + 0 // (len(own) - 5)
+
+    items = ([] if number < 6 else shared for shared in [[]] for number in range(12))
+    results = pool.map(count, items, chunksize=3, buffersize=buffersize)
+    assert list(results) == [1] * 7 + [2, 3, 1, 2, 3]
+    results = pool.map(count, [[] for _ in range(6)] + [[]] * 6, chunksize=6, buffersize=buffersize)
+    assert [next(results) for _ in range(10)] == [1] * 7 + [2, 3, 4]
+    with pytest.raises(ZeroDivisionError, match="item 10 of the map"):
+        next(results)
 
 
 def test_each_encoding_of_calls_and_results_preserves_the_value(pool):
@@ -431,7 +536,7 @@ def test_crash_in_a_map_names_its_item_and_function(pool, chunksize, create):
     def work(number, _shared):
         return os.kill(os.getpid(), signal.SIGKILL) if number == 6 else number
 
-    with pytest.raises(dsm.WorkerLostError, match=r"(?s)task 6 of \S*work\(\).*item 6 of"):
+    with pytest.raises(dsm.WorkerLostError, match=r"(?s)work on item 6.*item 6 of"):
         list(pool.map(work, range(9), [create(0)] * 9, chunksize=chunksize))
 
 
@@ -465,6 +570,27 @@ def test_a_host_is_killed(pool, hosts, tmp_path, retries):
     else:
         assert [type(each) for each in came].count(dsm.WorkerLostError) == lost
         assert len(started_tasks()) == 2
+
+
+def test_lost_batch_repeats_only_its_unreported_calls(pool, hosts, tmp_path, monkeypatch):
+    def work(number):
+        with open(tmp_path / str(number), "a") as file:
+            print(dsm.current().name, file=file)
+        if number == 90:
+            eventually((tmp_path / "go on").exists, "the test goes on", timeout_s=60)
+        return number
+
+    hosts.wait_for_all()
+    monkeypatch.setattr("dsm_native.scale.call_queue.CALLS_S", 1000)
+    with pool.executor(retries=1) as again:
+        sent = [again.submit(work, number) for number in range(100)]
+        assert not futures.wait(sent[:90] + sent[91:], 60).not_done
+        eventually(lambda: (tmp_path / "90").exists() and (tmp_path / "90").read_text(), "a start")
+        hosts.kill((tmp_path / "90").read_text().strip())
+        (tmp_path / "go on").touch()
+        assert [one.result() for one in sent] == list(range(100))
+    starts = [(tmp_path / str(number)).read_text().count("\n") for number in range(100)]
+    assert starts == [1] * 90 + [2] + [1] * 9
 
 
 def test_joblib(pool):

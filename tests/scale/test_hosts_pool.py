@@ -28,7 +28,7 @@ from dsm_native import mp
 from dsm_native.scale import HostsPool
 from dsm_native.scale.batch_sizes import BatchSizes, Capacity
 from dsm_native.scale.host_batches import BatchReply
-from dsm_native.scale.messages import Chunk
+from dsm_native.scale.messages import Batch
 
 
 @pytest.fixture(scope="module")
@@ -169,7 +169,7 @@ def test_map_sends_a_large_constant_once_per_chunk(pool):
 
 def test_each_call_sees_the_etcd_revision_of_its_submitter(pool, monkeypatch):
     seen = {}
-    monkeypatch.setattr("dsm_native.scale.executor.observed_revisions", lambda: [*seen.items()])
+    monkeypatch.setattr("dsm_native.scale.session.observed_revisions", lambda: [*seen.items()])
 
     def read(item):
         from dsm_native._etcd.application import _received_revisions
@@ -277,7 +277,7 @@ def test_dask_retains_no_large_batch_in_its_logs(pool, hosts):
     if not hasattr(hosts.client, "scheduler"):
         pytest.skip("the test inspects Dask's scheduler")
     assert sum(pool.imap(len, map(bytes, [99_000] * 20))) == 20 * 99_000
-    logged = [one.calls for one in gc.get_objects() if type(one) is Chunk]
+    logged = [one.entries for one in gc.get_objects() if type(one) is Batch]
     assert all(len(calls) < 99_000 for calls in logged if type(calls) is bytes)
 
 

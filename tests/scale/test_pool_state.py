@@ -7,6 +7,7 @@ import gc
 import logging
 import mmap
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -142,6 +143,50 @@ def test_function_keeps_its_model_while_its_bound_arguments_change(pool, script)
 def test_pools_have_separate_globals(pool, create_pool, script):
     with create_pool() as other:
         assert pool.apply(script.predict) != other.apply(script.predict)
+
+
+def test_exception_of_the_script_keeps_its_class(pool, script):
+    exec("class Refused(Exception): pass\ndef refuse(_): raise Refused", vars(script))
+    with pytest.raises(script.Refused):
+        pool.map(script.refuse, [0])
+
+
+def test_calls_have_the_variables_and_directory_of_their_own_initializer(create_pool, tmp_path):
+    def enter(folder):
+        os.environ["FOLDER"] = folder
+        os.chdir(folder)
+
+    def read(_=None):
+        return os.environ.pop("FOLDER", None), os.getcwd()
+
+    with create_pool(enter, [str(tmp_path)]) as first, create_pool(enter, ["/"]) as second:
+        for pool, folder in [(first, str(tmp_path)), (second, "/")] * 2:
+            calls = [pool.apply_async(read) for _ in range(50)]
+            assert {call.get() for call in calls} == {(folder, folder)}
+            assert set(pool.map(lambda _: os.getcwd(), range(5000))) == {folder}
+        with create_pool() as plain:
+            assert plain.apply(os.getcwd) == os.getcwd()
+
+
+def test_only_a_seed_of_the_initializer_repeats(create_pool, tmp_path):
+    def load():
+        sys.path.append(str(tmp_path))
+        return __import__("seeding_module")
+
+    def draw(_loaded=None):
+        return random.random()
+
+    class Import:
+        def __reduce__(self):
+            return lambda: load().__name__, ()
+
+    (tmp_path / "seeding_module.py").write_text("import random; random.seed(5)")
+    seeded = random.Random(5)
+    expected = [seeded.random() for _ in range(2)]
+    with create_pool() as pool:
+        assert pool.apply(partial(draw, Import())) != expected[0]
+    with create_pool(lambda: random.seed(5)) as pool:
+        assert [pool.apply(draw), pool.apply(lambda: draw())] == expected  # noqa: PLW0108
 
 
 def test_callable_shares_its_objects_with_its_globals(pool, script):

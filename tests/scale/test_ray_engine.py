@@ -38,7 +38,7 @@ def attempts(ray):
 
 def test_the_function_is_exported_once(ray):
     for retries in range(3):
-        RayEngine(ray).submit(None, retries, bytes)
+        RayEngine(ray).submit((), retries, bytes)
     ray.remote.assert_called_once_with(num_cpus=1, max_retries=0)
     ray.remote.return_value.assert_called_once_with(bytes)
 
@@ -46,7 +46,7 @@ def test_the_function_is_exported_once(ray):
 @pytest.mark.parametrize("loss", LOSSES)
 def test_a_lost_call_restarts_as_often_as_retries_allows(ray, attempts, loss):
     error = getattr(ray.exceptions, loss)()
-    future = RayEngine(ray).submit(None, 2, bytes)
+    future = RayEngine(ray).submit((), 2, bytes)
     for _ in range(3):
         attempts.get(timeout=60).set_exception(error)
     assert future.exception(60) is error
@@ -54,17 +54,17 @@ def test_a_lost_call_restarts_as_often_as_retries_allows(ray, attempts, loss):
 
 
 def test_a_retry_can_succeed_and_other_errors_are_not_retried(ray, attempts):
-    future = RayEngine(ray).submit(None, 1, bytes)
+    future = RayEngine(ray).submit((), 1, bytes)
     attempts.get().set_exception(ray.exceptions.OutOfMemoryError())
     attempts.get(timeout=60).set_result(b"done")
     assert future.result(60) == b"done"
-    future = RayEngine(ray).submit(None, 1, bytes)
+    future = RayEngine(ray).submit((), 1, bytes)
     attempts.get().set_exception(MemoryError())
     assert isinstance(future.exception(60), MemoryError)
 
 
 def test_a_cancelled_call_is_cancelled_in_ray_and_not_retried(ray, attempts):
-    future = RayEngine(ray).submit(None, 1, bytes)
+    future = RayEngine(ray).submit((), 1, bytes)
     assert future.cancel()
     ray.cancel.assert_called_once()
     attempts.get().set_exception(ray.exceptions.WorkerCrashedError())

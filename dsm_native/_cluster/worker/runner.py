@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 import pickle
 import queue
 import sys
 import threading
-from collections import deque
-from typing import TYPE_CHECKING, Any
+import weakref
+from collections import ChainMap, deque
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from dsm_native._base import ending
 from dsm_native._base.log import inform
@@ -46,6 +49,7 @@ if TYPE_CHECKING:
 IDLE_SLICES = 20
 DECODED_MAX = 256  # surroundings
 SEND_RETRY_S = 0.01  # between attempts to send answers to a sender that was stopped
+_inner_keys = itertools.count(1 << 64)  # above those of the endpoint
 
 
 Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answers
@@ -56,6 +60,7 @@ Reply = tuple[int, int, bytes]  # the kind of record, the codec and the payload
 class TaskRunner:
     """Handles what the compiled endpoint does not: functions, large values and errors."""
 
+    current: ClassVar[TaskRunner]  # that of this process
     map_argument = staticmethod(reuse.map_argument)
 
     def __init__(self, handle: Handle, node: int, release: releases.Release, relay: Any) -> None:
@@ -73,7 +78,10 @@ class TaskRunner:
         self._served: Surroundings | None = None
         deputy_id = os.getpid() if relay else 0  # a deputy has the number of its node
         self._defaults = WorkerState(handle.incarnation(), deputy_id, node)
-        self._places = InitializedPlaces(self.endpoint.set_up)
+        self._inner = weakref.WeakValueDictionary[int, Namespaces]()  # see `initialize_inside`
+        self._inner_key = 0  # of the one that applies to the running task
+        self._live = ChainMap[int, Any](self.endpoint.set_up, self._inner)  # all initializers
+        self._places = InitializedPlaces(self._live)
         self._stack_report, self._is_reporting = stacks.create_report(), False
         # Answers that did not fit into a mailbox.
         self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -84,6 +92,7 @@ class TaskRunner:
         self.initializers: dict[int, tuple[Any, float]] = {}
         self.due_initializers: deque[Any] = deque()  # in a deputy, those that its node has sent
         self._repeated: list[Namespaces] = []  # their globals may own resources
+        TaskRunner.current = self
 
     def _read_surroundings(self, encoded: Encoded) -> Surroundings:
         surroundings: Surroundings = self._decode(*encoded)
@@ -91,6 +100,7 @@ class TaskRunner:
 
     def _find_place(self, surroundings: Surroundings, key: int, depth: int) -> Place:
         _, _, initializer = self.endpoint.defined.get(key, (0, b"", 0))
+        initializer = initializer or (0 if depth else self._inner_key)
         return add_import_variables(self._places.find_place(surroundings, initializer, depth > 0))
 
     def can_share(self, encoded: Encoded, key: int, depth: int) -> bool:
@@ -264,8 +274,39 @@ class TaskRunner:
             return self.endpoint.set_up[setup]
         shared = self._namespaces(key) or Namespaces()
         load = functools.partial(shared.load_function, payloads.decode, codec, payload)
-        self.endpoint.functions[key] = self._defaults.load(load, self.endpoint.set_up)
+        self.endpoint.functions[key] = self.load_code(load)
         return ""
+
+    def load_code(self, load: Callable[[], Any]) -> Any:
+        """Return the function that `load` unpickles. The modules that it imports may set a seed."""
+        return self._defaults.load(load, self._live)
+
+    def initialize_inside(self, shared: Namespaces, decode: Callable[[], Any]) -> int:
+        """Run an initializer that the running task has brought, and return a key for `using`.
+
+        Its seeds, variables and directory count as those of an executor's while `shared` is alive.
+        """
+        assert self._served is not None
+        self._inner[key := next(_inner_keys)] = shared
+        with self._places.recording(key, self._served):
+            self._run_initializer(key, shared, decode)
+        return key
+
+    @contextlib.contextmanager
+    def using(self, key: int) -> Iterator[None]:
+        """Give the running task the variables and the directory of such an initializer."""
+        try:
+            self._inner_key = key
+            self.restore_place()
+            yield
+        finally:
+            self._inner_key = 0
+            self.restore_place()
+
+    def restore_place(self) -> None:
+        """Undo the running task's changes to the variables and the directory."""
+        assert self._served is not None
+        enter_place(self._find_place(self._served, 0, 0))
 
     def _namespaces(self, key: int) -> Any:
         """Return the namespaces of the function's initializer, which are cached as its entry."""

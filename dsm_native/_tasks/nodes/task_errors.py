@@ -51,11 +51,13 @@ def lost(task: Task, last: Ended, is_bystander: bool) -> BaseException:
         return interrupted(task.index, name_of_task(task.receiver, task.function))
     remedy = "" if task.retries else ", so pass retries= if it is safe to run again"
     stack = "" if is_bystander else last.stack
-    return (TaskTimeoutError if task.is_late else WorkerLostError)(
+    error = (TaskTimeoutError if task.is_late else WorkerLostError)(
         f"{describe_loss(task, last, is_bystander)}; retries={task.retries}{remedy}{stack}",
         pid=last.pid,
         ending=last.ending,
     )
+    error._is_culprit = not is_bystander
+    return error
 
 
 def given_up(last: Ended) -> ClosedError | WorkerLostError:
