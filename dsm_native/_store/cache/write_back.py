@@ -184,6 +184,9 @@ class WriteBackCache(Cache[Key, Value]):
             tickets = self._dirty_tickets(self._settings.flush_delay)
             for first in range(0, len(tickets), BATCH):
                 with self._maintenance.guard:
+                    if checkpoints.is_requested(self._handle, self.name):  # it cannot wait for all
+                        self._save_all(time.monotonic() + FLUSH_S)
+                        return
                     self._save(tickets[first : first + BATCH])
 
         serve_request(self._handle, self.name, self._flush_in_background)

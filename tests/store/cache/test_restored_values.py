@@ -223,6 +223,28 @@ def test_checkpoint_wakes_the_saver_of_its_own_process(service, tmp_path, monkey
     assert database.rows == {"ada": 1}
 
 
+def test_saver_with_a_backlog_answers_a_checkpoint_after_one_batch(service, monkeypatch):
+    def ask_once():
+        requests.append(checkpoints.is_requested(service._handle, "balances"))
+        if len(requests) == 1:
+            checkpoints.request_flushes(service._handle, waits=False)
+
+    save_due = write_back.WriteBackCache._save_due
+    monkeypatch.setattr(write_back.WriteBackCache, "_save_due", lambda _cache: None)
+    monkeypatch.setattr(write_back, "BATCH", 1)
+    cache = service.cache(
+        "balances", store=(database := Database()), write="back", flush_delay=0.01
+    )
+    requests, database.after_save = [], ask_once
+    cache.update(ada=1, bob=2, eve=3)
+    eventually(lambda: len(cache._dirty_tickets(0.01)) == 3, "all values are due")
+    save_due(cache)
+    assert (requests, checkpoints.list_flushed(service._handle)) == (
+        [False] * 3,
+        {"balances": True},
+    )
+
+
 def test_saves_take_no_checkpoints_once_the_outage_is_over(service):
     cache = open_cache(service, database := Database())
     refuse(cache, database, ada=1)
