@@ -4,8 +4,9 @@ The code of such a module always counts (late_imports.py). That suffices while e
 the function may reach has the value of a literal in that code, and no import is then needed.
 
 Otherwise the names that the function uses count as globals do. That needs the loaded module. The
-imports with which a root starts are run, because its call would do that first. Any other module
-is listed as unloaded, and a result holds only if its computation has not imported that module.
+program's modules among a root's first imports are loaded, because its call would do that first.
+Any other module is listed as unloaded, and a result holds only if its computation has not imported
+that module.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ import ast
 import dis
 import functools
 import marshal
+import re
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.machinery import SourceFileLoader
 from itertools import pairwise
-from operator import length_hint
+from operator import add, length_hint, mul, sub, truediv
 from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
 
 _COMPUTED: Any = object()  # in place of a literal
 _FUNCTIONS = ast.FunctionDef, ast.AsyncFunctionDef
+_OPERATORS: dict[type, Any] = {ast.Add: add, ast.Sub: sub, ast.Mult: mul, ast.Div: truediv}
 _CONSTANTS = "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"
 _PROLOGUE = "RESUME", "MAKE_CELL", "COPY_FREE_VARS", "RETURN_GENERATOR", "NOP", "EXTENDED_ARG"
 _IMPORTING = *_PROLOGUE, "IMPORT_FROM", "STORE_FAST", "STORE_DEREF", "POP_TOP", "SWAP"
@@ -79,10 +82,18 @@ class _Source:
 
 
 def _evaluate(expression: Any) -> Any:
-    try:
+    """Return the value of a literal, of arithmetic on numbers, or of `re.compile` of a literal."""
+    with suppress(Exception):
+        match expression:
+            case ast.BinOp(left=left, op=operation, right=right):
+                operands = _evaluate(left), _evaluate(right)
+                if {*map(type, operands)} <= {int, float}:
+                    return _OPERATORS[type(operation)](*operands)
+            case ast.Call(args=[ast.Constant(value=str(pattern))], keywords=[]):
+                if ast.unparse(expression.func) == "re.compile":
+                    return re.compile(pattern)
         return ast.literal_eval(expression)
-    except (ValueError, TypeError):
-        return _COMPUTED
+    return _COMPUTED
 
 
 def _is_only_code(statement: ast.stmt) -> bool:
@@ -199,6 +210,8 @@ class _Reach:
 
 def _is_literal(value: Any, literal: Any) -> bool:
     """Compare without running the program's code."""
+    if type(value) is type(literal) is re.Pattern:
+        return bool(value == literal)
     with suppress(ValueError):
         is_alike = type(value) is type(literal) and length_hint(value) == length_hint(literal)
         return is_alike and marshal.dumps(value, 2) == marshal.dumps(literal, 2)
@@ -230,24 +243,47 @@ def _list_changed(code: CodeType, imported: set[str]) -> Iterator[str]:
             yield from _list_changed(value, imported)
 
 
-def _run_first_imports(function: FunctionType) -> None:
+def _list_first_imports(code: CodeType) -> Iterator[tuple[str, int, tuple[str, ...], bool]]:
+    """Yield the module, level and members of each leading import, and whether its name is used."""
+    steps = [*dis.get_instructions(code)]
+    variables = [
+        [*it.argval] if type(it.argval) is tuple else [it.argval]
+        for it in steps
+        if "FAST" in it.opname or "DEREF" in it.opname or it.opname == "MAKE_CELL"
+    ]
+    mentions = Counter(name for names in variables for name in names)
     constants: list[Any] = []
+    for number, it in enumerate(steps):
+        if it.opname in _CONSTANTS:
+            constants.append(it.argval)
+        elif it.opname == "IMPORT_NAME":
+            members = constants[-1] if type(constants[-1]) is tuple else ()
+            name = next(one.argval for one in steps[number:] if one.opname.startswith("STORE_"))
+            is_used = mentions[name[0] if type(name) is tuple else name] > 1
+            yield it.argval, constants[-2], members, is_used
+        elif not it.opname.startswith(_IMPORTING):
+            return
+
+
+def _run_first_imports(function: FunctionType, sources: dict[str, _Source]) -> None:
+    """Import the program's modules, after any library that is imported only for its effects."""
+    names, pending = function.__globals__, []
     with suppress(Exception):  # the call reports it
-        for it in dis.get_instructions(function):
-            if it.opname in _CONSTANTS:
-                constants.append(it.argval)
-            elif it.opname == "IMPORT_NAME":
-                members = constants[-1] if type(constants[-1]) is tuple else ()
-                __import__(it.argval, function.__globals__, None, members, constants[-2])
-            elif not it.opname.startswith(_IMPORTING):
-                return
+        for module, level, members, is_used in _list_first_imports(function.__code__):
+            imports: Any = [(module, level, members)]
+            loaded = list_modules(imports, names.get("__package__") or "")
+            is_own = not sources.keys().isdisjoint(loaded)
+            if is_own or not is_used:
+                pending.append((module, names, None, members, level))
+            while is_own and pending:
+                __import__(*pending.pop(0))
 
 
 def describe_late_data(walk: Fingerprint, function: FunctionType, is_root: bool) -> list[Any]:
     """Describe the data that a function reaches through its imports, after `describe_imports`."""
     reach = _Reach(walk, function)
     if (has_data := reach.has_data()) and is_root and reach.sources.keys() - sys.modules.keys():
-        _run_first_imports(function)
+        _run_first_imports(function, reach.sources)
     loaded = {it: read_attributes(sys.modules[it]) for it in reach.sources if it in sys.modules}
     for module in (unloaded := reach.sources.keys() - loaded.keys()):
         walk.watch(sys.modules, module, ABSENT)

@@ -103,3 +103,30 @@ def test_conditional_import_runs_only_in_the_call_that_needs_it(program, kind):
         assert (call(0), "late_settings" in sys.modules) == (0, False)
         assert [call(1), call(1), call(1)] == [vat] * 3
     assert len(program.runs) == 1 + 2 * 2  # the call that imports the module is not stored
+
+
+@pytest.mark.parametrize(
+    ("body", "is_imported"),
+    [
+        ("import colorsys; from late_settings import VAT as vat; colorsys.ONE_THIRD", False),
+        ("from colorsys import ONE_THIRD as t; from late_settings import VAT as vat; t + 1", False),
+        ("from late_settings import VAT as vat; import colorsys", False),
+        ("import colorsys; from late_settings import VAT as vat", True),
+    ],
+)
+def test_hit_imports_a_library_only_for_its_effects_on_a_setting(program, body, is_imported):
+    program.write(f"VAT = {VARIABLE}", body)
+    assert program.start()() == 1
+    del sys.modules["colorsys"]
+    assert (program.start()(), len(program.runs), "colorsys" in sys.modules) == (1, 1, is_imported)
+
+
+def test_arithmetic_and_a_pattern_count_as_literals(program):
+    body = "n += 1; import late_settings as s; vat = len(s.WORD.findall('a b')) * s.DAY"
+    program.write("import re\nWORD = re.compile('[a-z]')\nDAY = 24 * 3600", body)
+    assert [program.start()(), (price := program.start())()] == [2 * 86400] * 2
+    assert "late_settings" not in sys.modules
+    settings = importlib.import_module("late_settings")
+    assert (price(), len(program.runs)) == (2 * 86400, 1)
+    settings.WORD = settings.re.compile("a")
+    assert price() == 86400

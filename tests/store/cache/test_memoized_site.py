@@ -98,7 +98,9 @@ def show(request):
     pricing.gross(os.getpid())
     if os.getpid() % 2:  # fills Django's own caches in some workers
         [it.maker.product_set.count() for it in Product.objects.all()]
-    return JsonResponse({"pid": os.getpid(), "right": catalog("new") == list_products("new")})
+    # The import of `late` has the next call read the sources again, so that precedes any deploy.
+    is_right = catalog("new") == list_products("new") == catalog("new")
+    return JsonResponse({"pid": os.getpid(), "right": is_right})
 
 urlpatterns = [path("", show)]
 """,
