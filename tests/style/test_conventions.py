@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 
+import pytest
 from sources import (
     ROOT,
     bindings,
@@ -13,6 +14,7 @@ from sources import (
     everything,
     found,
     python,
+    relative,
     text,
     without_comments,
 )
@@ -24,6 +26,14 @@ PROCESS_STATE += ("os_linux_worker_signals.c",)  # a signal handler can reach no
 PROCESS_STATE += ("os_linux_filter.c",)  # a seccomp filter belongs to no cluster
 PROCESS_STATE += ("os_linux_memory.c",)  # a thread's margin, which is like a resource limit
 PROMISES = "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK"))
+ERROR = r"\w*(?:error|exception|failure|cause|refusal)"
+MESSAGE = rf"(?:(?:str|repr)\({ERROR}\)|{ERROR}\.args\[0\])"
+WORDING_CHECK = re.compile(
+    rf"(?:\bin|[=!]=|\b(?:search|match)\(.*,) {MESSAGE}"
+    rf"|{MESSAGE}(?: [=!]=|\.(?:startswith|endswith|find|lower)\()"
+)
+# These errors of pickle, multiprocessing and SQLite differ from others only in their messages.
+READERS_OF_FOREIGN_ERRORS = ("/stored_names.py", "/inheritance.py", "/errors.py", "/stores.py")
 
 
 @each([path for path in bindings() if path.suffix in (".pyx", ".pxi")])
@@ -118,6 +128,27 @@ def test_structures_in_segments_have_no_pointers_and_only_fixed_width_integers(p
 def test_plain_assert_is_not_used_in_c(path):
     if path.suffix in (".c", ".h"):
         assert not re.search(r"(?<![\w_])assert\s*\(", without_comments(path))
+
+
+@each([*found("dsm_native/**/*.py"), *bindings()])
+def test_no_branch_depends_on_the_wording_of_an_error(path):
+    """Give the error an attribute or a class instead, so that its message can be improved."""
+    if not relative(path).endswith(READERS_OF_FOREIGN_ERRORS):
+        assert not WORDING_CHECK.findall(text(path))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'if "SIGTERM" not in str(error):',
+        'if str(last_error).startswith("cannot"):',
+        'if str(failure) == "full":',
+        'if "full" in error.args[0]:',
+        'if re.search("full", str(error)):',
+    ],
+)
+def test_each_form_of_a_check_of_wording_is_found(source):
+    assert WORDING_CHECK.search(source)
 
 
 def test_every_extension_has_a_stub():
