@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Callable
 
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._cluster.expiry import end_as_guard, end_if_expired
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear

@@ -13,8 +13,8 @@ Definition = TypeVar("Definition", bound=Callable[..., Any])
 
 # The modules that define them, relative to the package. Each is imported at first use.
 HOMES = {
-    "_base.memory_limit": "MemoryLimit",
-    "_base.task_settings": "TaskSettings",
+    "_base.workers.memory_limit": "MemoryLimit",
+    "_base.workers.task_settings": "TaskSettings",
     "_cluster.on_host": "_WithoutObjects",
     "_cluster.opening": "_reattach_opened",
     "_cluster.pools.pool": "_same_pool",

@@ -31,15 +31,15 @@ from joblib.parallel import (
 )
 
 from dsm_native._base.cgroups import processors
+from dsm_native._base.lifetime.spare_nodes import spare_nodes
 from dsm_native._base.per_process import PerProcess, declare_lock
-from dsm_native._base.spare_nodes import spare_nodes
-from dsm_native._base.thread_limits import (
+from dsm_native._base.validation import NODES_MAX, check_name
+from dsm_native._base.workers.thread_limits import (
     NUMBA,
     build_variables,
     choose_default,
     read_user_variables,
 )
-from dsm_native._base.validation import NODES_MAX, check_name
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address

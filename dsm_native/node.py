@@ -23,8 +23,9 @@ import stat
 import sys
 from typing import Any
 
-from dsm_native._base import ending, memory_limit, openmp_binding
+from dsm_native._base.lifetime import ending
 from dsm_native._base.threads import Thread, importing
+from dsm_native._base.workers import memory_limit, openmp_binding
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.worker.exit import DeputyExit, NodeExit
 from dsm_native._cluster.worker.runner import TaskRunner

@@ -13,7 +13,7 @@ import signal
 import sys
 from types import ModuleType
 
-from dsm_native._base.memory_limit import drop_inherited_ceiling
+from dsm_native._base.workers.memory_limit import drop_inherited_ceiling
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._store.attached import set_current

@@ -13,7 +13,7 @@ import sqlite3
 from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
 from typing import Any, TypeVar
 
-from dsm_native._base.sqlite_files import Database, Loop, open_database
+from dsm_native._base.files.sqlite_files import Database, Loop, open_database
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path

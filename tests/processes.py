@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._native.waiting import pidfd_open, process_alive
 from dsm_native._tasks.nodes.status import identify_process
 

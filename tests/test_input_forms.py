@@ -28,7 +28,7 @@ from processes import await_removal, fresh_name, run
 
 import dsm_native as dsm
 from dsm_native import Manager, Pool, prometheus, testing
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._etcd.access import Access
 from dsm_native._etcd.application import parse as parse_address
 from dsm_native._native.parsing import parse_seconds, parse_size

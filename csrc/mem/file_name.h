@@ -2,7 +2,7 @@
  *
  * A hyphen separates the name from suffixes such as "-n0". Each hyphen of the name itself is
  * therefore written as "+", which no name contains, so that the clusters "a" and "a-n0" share no
- * file. dsm_native/_base/stale_segments.py applies the same rule. */
+ * file. dsm_native/_base/lifetime/stale_segments.py applies the same rule. */
 #ifndef DSM_MEM_FILE_NAME_H
 #define DSM_MEM_FILE_NAME_H
 

@@ -7,7 +7,7 @@
 #include "../base/sizes.h"
 #include "../os/os_held_file.h"
 
-#define NAME_SUFFIX ".memfd.mp.private" /* dsm_native/_base/stale_segments.py */
+#define NAME_SUFFIX ".memfd.mp.private" /* dsm_native/_base/lifetime/stale_segments.py */
 #define LABEL_BYTES 32
 #define CAPACITY_BYTES_MAX ((uint64_t)256 << 30) /* it limits the reserved address space */
 

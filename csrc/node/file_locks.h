@@ -1,7 +1,7 @@
 /* The numbers of the control segment's file locks. The kernel releases a lock with its holder.
  *
  * nodes/guard.py repeats those that it uses, because it runs without the package. The
- * locks of units (dsm_native/_base/unit.py) have much higher numbers.
+ * locks of units (dsm_native/_base/lifetime/unit.py) have much higher numbers.
  */
 #ifndef DSM_NODE_FILE_LOCKS_H
 #define DSM_NODE_FILE_LOCKS_H

@@ -11,7 +11,7 @@ MOUNT = "/sys/fs/cgroup"
 
 def processors() -> int:
     """Return the number of CPUs that this process may use under its affinity and cgroup quota."""
-    from dsm_native._base.openmp_binding import find_cpus  # the build runs this file alone
+    from dsm_native._base.workers.openmp_binding import find_cpus  # the build runs this file alone
 
     allowed = len(find_cpus())
     return min(allowed, cpu_quota() or allowed)

@@ -12,8 +12,8 @@ import sys
 import threading
 from typing import Any
 
-from dsm_native._base import stale_segments
 from dsm_native._base.cgroups import processors as processors
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.parsing import (

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_flag, check_name, redact
 from dsm_native._cluster.cluster import Cluster

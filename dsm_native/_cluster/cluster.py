@@ -17,11 +17,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from dsm_native._base import stale_segments
 from dsm_native._base.exit_steps import add_step, run_all_steps, stems_from_ctrl_c
+from dsm_native._base.lifetime import stale_segments
+from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._base.per_process import PerProcess, close_values
-from dsm_native._base.spare_nodes import remove_idle
-from dsm_native._base.thread_limits import THREADS_MAX
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
     STRIPES,
@@ -32,6 +31,7 @@ from dsm_native._base.validation import (
     check_size,
     cluster_name_of,
 )
+from dsm_native._base.workers.thread_limits import THREADS_MAX
 from dsm_native._cluster.elastic import PACE_MAX, Elastic
 from dsm_native._cluster.expiry import end_if_expired
 from dsm_native._cluster.maintenance import Maintenance

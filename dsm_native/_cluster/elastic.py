@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import deadline_after
-from dsm_native._base.spare_nodes import remove_idle, spare_nodes
-from dsm_native._base.stale_segments import MP_STORE_FILE, control_of, segment_of
+from dsm_native._base.lifetime.spare_nodes import remove_idle, spare_nodes
+from dsm_native._base.lifetime.stale_segments import MP_STORE_FILE, control_of, segment_of
 from dsm_native._base.validation import (
     START_TIMEOUT_S,
     check_count,

@@ -13,10 +13,10 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from dsm_native._base import stale_segments
-from dsm_native._base.ending import release_workers
-from dsm_native._base.stale_segments import FOLDER, control_of, excluding_clients
-from dsm_native._base.unit import is_locked
+from dsm_native._base.lifetime import stale_segments
+from dsm_native._base.lifetime.ending import release_workers
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of, excluding_clients
+from dsm_native._base.lifetime.unit import is_locked
 from dsm_native._base.validation import SAVED_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle

@@ -16,8 +16,8 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable, Collection
 
+from dsm_native._base.lifetime.unit import GUARD, UNITS, is_locked
 from dsm_native._base.threads import Thread
-from dsm_native._base.unit import GUARD, UNITS, is_locked
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.array_directory import array_names, find_array
 from dsm_native._native.cluster.handle import Handle

@@ -11,8 +11,8 @@ import re
 from collections import Counter
 from typing import Any
 
-from dsm_native._base import stale_segments
 from dsm_native._base.background import list_failures
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._cluster.maintenance import Maintenance
 from dsm_native._cluster.residents import has_residents

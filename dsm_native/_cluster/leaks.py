@@ -13,7 +13,7 @@ import re
 
 import psutil
 
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import steady_time as time
 from dsm_native._native.lifetime.proc import list_mappings

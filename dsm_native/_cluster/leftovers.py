@@ -15,8 +15,8 @@ import math
 import os
 from typing import Any
 
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of, excluding_clients, is_used
 from dsm_native._base.log import warn
-from dsm_native._base.stale_segments import FOLDER, control_of, excluding_clients, is_used
 from dsm_native._cluster.expiry import adopt
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native._native.lifetime import header
@@ -128,7 +128,7 @@ def _is_latest(control: int, path: str, state: dict[str, Any]) -> bool:
 
 
 def _remove_other_layout(name: str, control: int, path: str, is_unused: bool) -> None:
-    from dsm_native._base import other_releases
+    from dsm_native._base.lifetime import other_releases
 
     discard = f"`dsm stop {name} --no-checkpoint` discards the memory"
     if not is_unused:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.spare_nodes import remove_idle
+from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._cluster.state import ClusterState
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import suspected, watching

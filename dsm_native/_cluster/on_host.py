@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from dsm_native._base import worker_defaults
+from dsm_native._base.workers import worker_defaults
 from dsm_native._store import attached
 from dsm_native._stored import stably_named
 from dsm_native.exceptions import UsageError

@@ -12,9 +12,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, overload
 
+from dsm_native._base.lifetime.stale_segments import clear_expired
 from dsm_native._base.per_process import declare_lock
-from dsm_native._base.stale_segments import clear_expired
-from dsm_native._base.thread_limits import THREADS_MAX
 from dsm_native._base.validation import (
     START_TIMEOUT_S,
     check_count,
@@ -23,6 +22,7 @@ from dsm_native._base.validation import (
     check_name,
     cluster_name_of,
 )
+from dsm_native._base.workers.thread_limits import THREADS_MAX
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.expiry import end_if_expired
 from dsm_native._cluster.residents import resume_residents

@@ -73,7 +73,7 @@ def awaiting_residents(handle: Handle, stops: bool) -> Iterator[None]:
     if not has_residents(handle) or sys.is_finalizing():
         yield
         return
-    from dsm_native._base.stale_segments import FOLDER, control_of
+    from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
     from dsm_native._tasks.residents import exits, registry
 
     processes = []

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
-from dsm_native._base import ending
+from dsm_native._base.lifetime import ending
 from dsm_native._base.log import log_error, warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import Thread

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dsm_native._base import stale_segments
-from dsm_native._base.stale_segments import MP_STORE_FILE
+from dsm_native._base.lifetime import stale_segments
+from dsm_native._base.lifetime.stale_segments import MP_STORE_FILE
 from dsm_native._base.validation import (
     NODES_MAX,
     OWN_REGIONS,

@@ -23,9 +23,9 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._base.lifetime.suspension import delay_suspension
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.suspension import delay_suspension
 from dsm_native._base.threads import Thread, guarded, unpatched
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster import members

@@ -8,9 +8,9 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.unit import F_OFD_SETLKW, file_lock
 from dsm_native._base.threads import importing
-from dsm_native._base.unit import F_OFD_SETLKW, file_lock
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open
 from dsm_native._tasks.nodes.launch import environment, interpreter, start_process

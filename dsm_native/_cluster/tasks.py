@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable
 from operator import length_hint
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard, TypeVar, overload
 
-from dsm_native._base import ending
 from dsm_native._base.exit_steps import is_exit_normal
+from dsm_native._base.lifetime import ending
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_flag, check_seconds
@@ -115,7 +115,7 @@ class Tasks(Data):
             UsageError: If a setting is invalid, or `max_tasks_per_child` is set and the cluster has
                 `recovery="none"`.
         """
-        from dsm_native._base.task_settings import check_settings
+        from dsm_native._base.workers.task_settings import check_settings
 
         settings = check_settings(
             retries=0 if retries is None else retries,
@@ -340,7 +340,7 @@ class Tasks(Data):
         scheduler = self._get_scheduler()
         submitter = self._submitters.get((retries, task_timeout))
         if submitter is None:
-            from dsm_native._base.task_settings import check_settings
+            from dsm_native._base.workers.task_settings import check_settings
             from dsm_native._tasks.scheduling.submitter import Submitter
 
             submitter = Submitter(

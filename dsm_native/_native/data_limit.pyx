@@ -1,4 +1,4 @@
-# Exempts copy-on-write mappings of shared data from `memory_limit` (_base/memory_limit.py).
+# Exempts copy-on-write mappings of shared data from `memory_limit` (_base/workers/memory_limit.py).
 #
 # Linux counts every private writable mapping toward RLIMIT_DATA, although its unwritten pages are
 # shared. While a task's ceiling is in force, each such mapping therefore raises the ceiling by its

@@ -23,9 +23,9 @@ from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.exit_steps import add_step
-from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
+from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.ctrl_c import note_submission, note_wait, was_interrupted
@@ -44,7 +44,7 @@ from dsm_native.mp.worker_threads import WorkerThreads
 if TYPE_CHECKING:
     from typing import TypeVar
 
-    from dsm_native._base.log_channel import LogServer
+    from dsm_native._base.workers.log_channel import LogServer
     from dsm_native._native.parsing import Count, Duration, Size
 
     _Result = TypeVar("_Result")

@@ -15,8 +15,8 @@ from multiprocessing.context import BaseContext
 from multiprocessing.pool import Pool
 from typing import Any
 
+from dsm_native._base.lifetime.stale_segments import MP_PRIVATE, MP_STORE_FILE
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.stale_segments import MP_PRIVATE, MP_STORE_FILE
 from dsm_native._base.standard_streams import fill_closed_streams
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.opening import open as open_cluster

@@ -14,7 +14,7 @@ from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
-from dsm_native._base.descriptors import reopen_descriptor
+from dsm_native._base.files.descriptors import reopen_descriptor
 from dsm_native._base.threads import importing
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.huge_pages import SharedMapping

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import os
 
-from dsm_native._base.stacks import ANSWER_SECONDS, format_stack
 from dsm_native._base.threads import sleep
+from dsm_native._base.workers.stacks import ANSWER_SECONDS, format_stack
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
 from dsm_native.mp.arguments import format_arguments

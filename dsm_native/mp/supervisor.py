@@ -17,9 +17,9 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.stacks import ANSWER_SECONDS
 from dsm_native._base.standard_streams import resetting_forked_buffers
 from dsm_native._base.threads import green, importing
+from dsm_native._base.workers.stacks import ANSWER_SECONDS
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import SPOOL_BYTES, OwnerEnd, WorkerGauge
 from dsm_native._native.tasks.spool import Spool, open_memory_file
@@ -31,7 +31,7 @@ from dsm_native.mp.stacks import collect_stacks
 from dsm_native.mp.worker import Program
 
 if TYPE_CHECKING:
-    from dsm_native._base.restart import Restarts
+    from dsm_native._base.workers.restart import Restarts
     from dsm_native.mp.report import PoolReport
 
 RESULT_FILES_MAX = 8  # more workers share files, at the cost of taking turns to write
@@ -402,7 +402,7 @@ class Supervisor:
 
     def _handle_failed_start(self, place: Place, pid: int, ending: str, code: int | None) -> None:
         try:
-            from dsm_native._base.restart import Restarts
+            from dsm_native._base.workers.restart import Restarts
         except (OSError, ImportError):  # no descriptor is free
             place.has_given_up, pause = True, RESTART_SECONDS
         else:

@@ -11,7 +11,12 @@ from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
-from dsm_native._base.worker_defaults import NO_DEFAULTS, Defaults, WorkerState, pausing_handlers
+from dsm_native._base.workers.worker_defaults import (
+    NO_DEFAULTS,
+    Defaults,
+    WorkerState,
+    pausing_handlers,
+)
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import WorkerEnd
 from dsm_native._native.tasks.spool import Spool
@@ -106,7 +111,7 @@ class Program:
 
     def _apply_limits(self, end: WorkerEnd, function: Callable[..., Any]) -> Callable[..., Any]:
         if self.memory_limit:
-            from dsm_native._base.memory_limit import Limited, MemoryLimit
+            from dsm_native._base.workers.memory_limit import Limited, MemoryLimit
 
             function = Limited(function, MemoryLimit(self.memory_limit, b""))
 
@@ -146,7 +151,7 @@ def _check_limits(
 ) -> tuple[int, float, int | None]:
     if type(retries) is int and retries in (0, 1) and task_timeout is memory_limit is None:
         return retries, 0.0, None  # the import below takes longer than the start of a pool
-    from dsm_native._base.task_settings import check_settings
+    from dsm_native._base.workers.task_settings import check_settings
 
     valid = check_settings(retries=retries, task_timeout=task_timeout, memory_limit=memory_limit)
     return valid.retries, valid.task_timeout or 0.0, valid.memory_limit

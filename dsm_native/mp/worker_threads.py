@@ -6,7 +6,7 @@ import os
 import sys
 from typing import Any
 
-from dsm_native._base import native_threads, openmp_binding, thread_limits
+from dsm_native._base.workers import native_threads, openmp_binding, thread_limits
 from dsm_native._native.tasks.spool import reuse_heap_blocks
 from dsm_native.exceptions import UsageError
 

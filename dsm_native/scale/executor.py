@@ -15,9 +15,9 @@ from hashlib import blake2b
 from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.exit_steps import add_step, is_exit_normal
-from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.progress import check_progress
+from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._native.ctrl_c import note_submission
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key

@@ -15,11 +15,11 @@ from typing import Any, cast
 from zlib import crc32
 
 from dsm_native._base.cgroups import processors
-from dsm_native._base.jobs import find_job
+from dsm_native._base.lifetime.jobs import find_job
+from dsm_native._base.lifetime.stale_segments import FOLDER, detached
 from dsm_native._base.per_process import declare_lock
-from dsm_native._base.stale_segments import FOLDER, detached
 from dsm_native._base.validation import NODES_MAX
-from dsm_native._base.worker_defaults import enter_host, serve_program
+from dsm_native._base.workers.worker_defaults import enter_host, serve_program
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.opening import open as open_cluster
 from dsm_native._native.cluster.nodes import node_table

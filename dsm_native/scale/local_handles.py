@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from dsm_native._base.stale_segments import read_identity
+from dsm_native._base.lifetime.stale_segments import read_identity
 from dsm_native.exceptions import UsageError
 
 LocalHandle = tuple[str, str, int]  # its class, and the name and the identity of its cluster

@@ -18,7 +18,7 @@ from time import clock_gettime_ns, process_time_ns
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from dsm_native._base.descriptors import reopen_descriptor
+from dsm_native._base.files.descriptors import reopen_descriptor
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.tasks.call_meter import RECORD_FORMAT

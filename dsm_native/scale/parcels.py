@@ -24,8 +24,8 @@ from functools import partial
 from posix import urandom
 from typing import Any, NoReturn
 
-from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._base.exit_steps import add_step
+from dsm_native._base.files.descriptors import reopen_descriptor
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._base.threads import Thread

@@ -13,9 +13,9 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
-from dsm_native._base.worker_defaults import deliver_records, describe_logging
+from dsm_native._base.workers.task_settings import check_settings
+from dsm_native._base.workers.worker_defaults import deliver_records, describe_logging
 from dsm_native._etcd.application import observed_revisions
 from dsm_native._native import steady_time as time
 from dsm_native._store import attached

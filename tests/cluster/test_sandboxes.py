@@ -15,7 +15,8 @@ from children import Child
 from processes import environment, eventually, run
 
 import dsm_native as dsm
-from dsm_native._base import cgroups, stale_segments
+from dsm_native._base import cgroups
+from dsm_native._base.lifetime import stale_segments
 
 MIB = 1 << 20
 MEMORY_FILES = {

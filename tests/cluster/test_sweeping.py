@@ -12,7 +12,7 @@ import pytest
 from processes import await_exit, environment, expect_line
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, clean_expired, control_of
 from dsm_native._cluster.settings import ClusterSettings
 from dsm_native._native.lifetime import header
 from dsm_native._tools.cli import service

@@ -94,7 +94,7 @@ LEAVE_WITH_VIEW = """
 def test_last_process_returns_memory_while_the_guard_has_the_file_lock():
     run(f"""
         import fcntl
-        from dsm_native._base import stale_segments, unit
+        from dsm_native._base.lifetime import stale_segments, unit
         {LEAVE_WITH_VIEW}
         with open("/dev/shm/" + stale_segments.control_of("idle"), "r+b") as control:
             unit.file_lock(control.fileno(), unit.F_OFD_SETLKW, fcntl.F_WRLCK)

@@ -145,7 +145,7 @@ def test_map_invents_no_results_for_items_that_only_len_counts():
 
 
 def test_failing_initializer_fails_the_calls_until_it_works(tmp_path, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.restart.Restarts.pause", 0)
+    monkeypatch.setattr("dsm_native._base.workers.restart.Restarts.pause", 0)
     with FORK.Pool(2, os.stat, (tmp_path / "needed",)) as pool:
         with pytest.raises(dsm.WorkerLostError, match="initializer"):
             pool.map_async(abs, range(5000), 1).get(TIMEOUT_S)

@@ -18,7 +18,7 @@ from processes import environment, eventually
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native._base import log_channel
+from dsm_native._base.workers import log_channel
 
 PRELUDE = """
 import contextlib, logging, logging.handlers, sys, threading

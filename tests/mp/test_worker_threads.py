@@ -10,7 +10,7 @@ import pytest
 from processes import environment
 
 from dsm_native import UsageError, mp
-from dsm_native._base import thread_limits
+from dsm_native._base.workers import thread_limits
 
 COUNTS = """
 import os, sys
@@ -151,7 +151,7 @@ if __name__ == "__main__":
 def test_variable_reaches_the_libraries_that_were_loaded_before_it(run_script, method):
     source = """
 import ctypes, os, sys, numpy, threadpoolctl, dsm_native.mp as mp
-from dsm_native._base import thread_limits
+from dsm_native._base.workers import thread_limits
 thread_limits.processors = lambda: 8
 ctypes.CDLL("libgomp.so.1")
 
@@ -175,7 +175,7 @@ if __name__ == "__main__":
 def test_default_only_lowers_counts_and_yields_to_a_variable(run_script, method):
     source = """
 import ctypes, os, sys, numpy, threadpoolctl, dsm_native.mp as mp
-from dsm_native._base import thread_limits
+from dsm_native._base.workers import thread_limits
 thread_limits.processors = lambda: 8
 ctypes.CDLL("libgomp.so.1")
 threadpoolctl.threadpool_limits({"blas": 6, "openmp": 3})

@@ -18,7 +18,7 @@ from processes import eventually, node_pids, remove_segments, segments_of, stop
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER, clear_expired, control_of, read_state
+from dsm_native._base.lifetime.stale_segments import FOLDER, clear_expired, control_of, read_state
 from dsm_native._cluster import leftovers
 from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native._native.lifetime import rules

@@ -13,9 +13,9 @@ from processes import ROOT, TIMEOUT_S, environment, eventually
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native._base.jobs import find_job
-from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.unit import is_locked
+from dsm_native._base.lifetime.jobs import find_job
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.unit import is_locked
 from dsm_native._cluster import expiry
 from dsm_native._native.lifetime import header
 

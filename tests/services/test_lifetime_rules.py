@@ -12,8 +12,8 @@ from processes import ROOT, await_removal, eventually, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of, read_state
-from dsm_native._base.unit import is_locked
+from dsm_native._base.lifetime.stale_segments import FOLDER, clean_expired, control_of, read_state
+from dsm_native._base.lifetime.unit import is_locked
 from dsm_native._cluster.expiry import end_if_expired
 from dsm_native._native.lifetime import header, rules
 from dsm_native._store.checkpoints import latest, schedule

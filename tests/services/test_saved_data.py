@@ -16,7 +16,7 @@ from processes import TIMEOUT_S, environment, eventually, run, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._cluster.dashboard.page import _state
 from dsm_native._native.lifetime import header
 from dsm_native._store.checkpoints import timer

@@ -17,7 +17,7 @@ from processes import await_exit, await_removal, eventually, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
-from dsm_native._base.unit import is_locked, read_stops
+from dsm_native._base.lifetime.unit import is_locked, read_stops
 from dsm_native._native.cluster.members import LOCK_DESCRIPTOR
 from dsm_native._native.lifetime.header import IN_CHARGE
 from dsm_native._tasks.nodes.guard import Guard
@@ -160,7 +160,7 @@ with dsm.open(name, nodes=1, stripes=16) as cluster:
 """
     blocking = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\n"
     child = unit.start(
-        "-c", PRELUDE + "from dsm_native._base import unit\n" + blocking + source, name
+        "-c", PRELUDE + "from dsm_native._base.lifetime import unit\n" + blocking + source, name
     )
     unit.expect("ready")
     [guard], workers = unit.find("guard.py"), unit.find("'dsm_native.node'")

@@ -25,7 +25,7 @@ HANDLERS = {
         "_tasks/scheduling/diverted.py",
     ],
     "the child must release a descriptor or mapping, even if it never calls the package": [
-        "_base/worker_logs.py",
+        "_base/workers/worker_logs.py",
         "_values/frozen/drafts.py",
         "_native/cluster/members.pyx",
         "_native/primitives/event_loops.py",

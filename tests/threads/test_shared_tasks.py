@@ -159,7 +159,7 @@ def test_thread_submits_while_another_stores_instances_of_new_classes(name):
 def test_threads_that_submit_their_first_tasks_at_once_share_one_thread_for_logs():
     script = """if True:
         import logging, sys, threading
-        from dsm_native._base import log_channel, worker_defaults
+        from dsm_native._base.workers import log_channel, worker_defaults
 
         def submit(defaults, barrier):
             barrier.wait()

@@ -12,7 +12,7 @@ import pytest
 from processes import await_removal, environment, eventually, node_pids, segments_of, stop
 
 import dsm_native as dsm
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._native.checkpoints.frames import hash64
 from dsm_native._native.lifetime.header import DETACHED
 from dsm_native._store.checkpoints import directory, frames

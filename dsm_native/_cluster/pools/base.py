@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
-from dsm_native._base.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.progress import check_progress
+from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._cluster.pools.results import AsyncResult
 from dsm_native._native.parsing import Count
 from dsm_native._tasks.shipping.global_generators import refuse_bound_generators

@@ -8,10 +8,10 @@ from concurrent.futures import Future
 from pickle import PicklingError
 from typing import Any, TypeVar, cast
 
-from dsm_native._base.map_arguments import COUNT_MAX
 from dsm_native._base.progress import open_progress
-from dsm_native._base.task_settings import check_settings
 from dsm_native._base.validation import check_name
+from dsm_native._base.workers.map_arguments import COUNT_MAX
+from dsm_native._base.workers.task_settings import check_settings
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.pools.base import BasePool, Call, Callbacks, Items, Progress
 from dsm_native._cluster.pools.results import AsyncResult, ResultIterator, count_known

@@ -1,8 +1,8 @@
 """The exit of a node, a deputy or an actor: the steps, and each route's list of them.
 
 A worker releases the program's objects while its cluster still works, completes its open files, and
-only then leaves. A process that stops the cluster first asks for that (_base/ending.py). After any
-stop, the exiting thread can still read the data, but its writes raise ClosedError.
+only then leaves. A process that stops the cluster first asks for that (_base/lifetime/ending.py).
+After any stop, the exiting thread can still read the data, but its writes raise ClosedError.
 
 The main thread takes the steps. Another thread or process kills a worker that exceeds the time
 limit (_native/lifetime/limits.py). A signal ends a worker without any step, but SIGTERM first
@@ -24,7 +24,7 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base import ending
+from dsm_native._base.lifetime import ending
 from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._cluster.cluster import Cluster, _close_all

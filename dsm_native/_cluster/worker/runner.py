@@ -15,10 +15,10 @@ from collections import ChainMap, deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from dsm_native._base import ending
+from dsm_native._base.lifetime import ending
 from dsm_native._base.log import inform
 from dsm_native._base.threads import Thread, importing
-from dsm_native._base.worker_defaults import WorkerState
+from dsm_native._base.workers.worker_defaults import WorkerState
 from dsm_native._cluster.residents import Caretaker
 from dsm_native._cluster.worker.flushing import flush_output, list_write_back_caches
 from dsm_native._cluster.worker.initialized_places import InitializedPlaces

@@ -16,7 +16,7 @@ from multiprocessing.connection import Connection
 from posix import urandom
 from typing import Any, NamedTuple
 
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._managers.owned import descriptor_server as server
 from dsm_native._tasks.nodes.launch import interpreter, require_interpreter
 

@@ -17,8 +17,8 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Self, TypeVar
 
+from dsm_native._base.lifetime.stale_segments import FOLDER, MP_STORE_FILE
 from dsm_native._base.log import warn
-from dsm_native._base.stale_segments import FOLDER, MP_STORE_FILE
 from dsm_native._managers.owned import descriptors, holds, stalemate
 from dsm_native._managers.owned.bundles import Bundles, build_bundles
 from dsm_native._managers.owned.holders import Holders, Key, find_holders

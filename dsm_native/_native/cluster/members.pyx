@@ -500,7 +500,7 @@ def begin_nodes(Handle handle):
 
 
 # ---- segments in /dev/shm, by name ---------------------------------------------------------------
-# The rules are in csrc/node/lifetime.h. _base/stale_segments.py maps segments to clusters.
+# The rules are in csrc/node/lifetime.h. _base/lifetime/stale_segments.py maps segments to clusters.
 
 cdef extern from "mem/layout.h":
     const unsigned DSM_LAYOUT_VERSION

@@ -18,8 +18,8 @@ from typing import Any
 PACKAGE = "dsm_native"
 # The modules and folders that have moved, and today's. Both are relative to the package.
 MOVED = {
-    "tasks.memory_limit": "_base.memory_limit",
-    "tasks.settings": "_base.task_settings",
+    "tasks.memory_limit": "_base.workers.memory_limit",
+    "tasks.settings": "_base.workers.task_settings",
     "arrays.anonymous": "_values.arrays.anonymous",
     "arrays.arrow_views": "_values.arrays.arrow_views",
     "arrays.conversion": "_values.arrays.conversion",

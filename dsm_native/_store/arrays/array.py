@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.spare_nodes import remove_idle
+from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._native.arrays.array import ArrayCore, ArrayMap, keeping_axes, locate
 from dsm_native._native.arrays.array_directory import find_array, replace_array
 from dsm_native._native.arrays.pages import copy_pages

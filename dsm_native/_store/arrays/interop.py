@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from dsm_native._base.stale_segments import FOLDER
+from dsm_native._base.lifetime.stale_segments import FOLDER
 from dsm_native._native.arrays.array_notifier import Registration
 from dsm_native.exceptions import ClosedError, KeyNotFoundError, SystemCallError, UsageError
 

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.exit_steps import add_step
+from dsm_native._base.lifetime.suspension import run_unsuspended
 from dsm_native._base.per_process import HandleSlot
-from dsm_native._base.suspension import run_unsuspended
 from dsm_native._native import hooks
 from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import Entry

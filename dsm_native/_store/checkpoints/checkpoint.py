@@ -18,7 +18,7 @@ from functools import partial
 from operator import index
 from typing import Any
 
-from dsm_native._base.spare_nodes import spare_nodes
+from dsm_native._base.lifetime.spare_nodes import spare_nodes
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native import steady_time as time

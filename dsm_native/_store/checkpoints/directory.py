@@ -29,10 +29,10 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from dsm_native._base.directory_lock import HOLDER, WRITER
+from dsm_native._base.files.directory_lock import HOLDER, WRITER
+from dsm_native._base.lifetime.unit import F_OFD_SETLK, file_lock, is_locked
 from dsm_native._base.per_process import HandleSlot, PerProcess
 from dsm_native._base.threads import sleep
-from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut, Extents, History
 from dsm_native._native.checkpoints.frames import hash64

@@ -11,8 +11,8 @@ import contextlib
 import fcntl
 import os
 
+from dsm_native._base.lifetime.unit import F_OFD_SETLK, file_lock, is_locked
 from dsm_native._base.per_process import PerHandle
-from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.exceptions import UsageError
 

@@ -14,8 +14,8 @@ import re
 from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
+from dsm_native._base.lifetime.stale_segments import FOLDER, NAME
 from dsm_native._base.log import warn
-from dsm_native._base.stale_segments import FOLDER, NAME
 from dsm_native._native.arrays.files import may_chown
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header

@@ -19,7 +19,7 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from functools import partial
 from typing import Any
 
-from dsm_native._base.beside import can_write_beside, name_beside
+from dsm_native._base.files.beside import can_write_beside, name_beside
 from dsm_native._base.log import warn
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.cluster.handle import Handle

@@ -19,8 +19,8 @@ import shutil
 from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
+from dsm_native._base.lifetime.stale_segments import is_used
 from dsm_native._base.log import warn
-from dsm_native._base.stale_segments import is_used
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.checkpoints.frames import FRAME_HEAD_BYTES, frame_head

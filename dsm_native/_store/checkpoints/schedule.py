@@ -15,9 +15,15 @@ import fcntl
 import os
 from typing import Any
 
+from dsm_native._base.lifetime.unit import (
+    F_OFD_SETLK,
+    F_OFD_SETLKW,
+    SCHEDULING,
+    file_lock,
+    is_locked,
+)
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import sleep
-from dsm_native._base.unit import F_OFD_SETLK, F_OFD_SETLKW, SCHEDULING, file_lock, is_locked
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle

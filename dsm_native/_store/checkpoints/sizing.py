@@ -11,9 +11,9 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
+from dsm_native._base.lifetime.stale_segments import FOLDER, measure_files
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot
-from dsm_native._base.stale_segments import FOLDER, measure_files
 from dsm_native._native.cluster.budget import UNLIMITED, Budget, measure_dispensable
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import sizes

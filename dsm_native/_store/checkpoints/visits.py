@@ -12,8 +12,8 @@ import contextlib
 import fcntl
 import threading
 
+from dsm_native._base.lifetime.unit import F_OFD_SETLK, FINISHED, SAVERS, file_lock, is_locked
 from dsm_native._base.threads import Thread, green
-from dsm_native._base.unit import F_OFD_SETLK, FINISHED, SAVERS, file_lock, is_locked
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.lifetime import header
 from dsm_native._native.waiting import process_alive

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from dsm_native._base.stale_segments import FOLDER, segment_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, segment_of
 from dsm_native._base.validation import check_count, check_flag, check_node, check_seconds
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Any
 
-from dsm_native._base.spare_nodes import remove_idle
+from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._base.validation import check_node
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_table

@@ -14,8 +14,8 @@ import sys
 import weakref
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base import unit
-from dsm_native._base.stale_segments import control_of
+from dsm_native._base.lifetime import unit
+from dsm_native._base.lifetime.stale_segments import control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time

@@ -13,8 +13,8 @@ import os
 import posix
 import weakref
 
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._base.per_process import HandleSlot
-from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing, start_native
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.spare_nodes import remove_idle
+from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._base.validation import check_count, check_level
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_table

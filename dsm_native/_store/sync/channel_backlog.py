@@ -12,8 +12,8 @@ import itertools
 import os
 from collections.abc import Iterator
 
-from dsm_native._base.beside import can_write_beside, name_beside
-from dsm_native._base.directory_lock import run_unless_backup
+from dsm_native._base.files.beside import can_write_beside, name_beside
+from dsm_native._base.files.directory_lock import run_unless_backup
 from dsm_native._base.threads import sleep
 from dsm_native._store.sync.channel_log import ChannelLog
 from dsm_native.exceptions import DSMError

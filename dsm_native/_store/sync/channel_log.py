@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from functools import cache
 from posix import urandom
 
-from dsm_native._base.beside import name_beside
+from dsm_native._base.files.beside import name_beside
 from dsm_native._native.arrays import files
 from dsm_native._native.checkpoints.frames import hash64
 

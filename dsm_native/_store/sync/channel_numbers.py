@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 
-from dsm_native._base.beside import can_write_beside
+from dsm_native._base.files.beside import can_write_beside
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time

@@ -14,7 +14,7 @@ import hashlib
 import os
 from typing import Any
 
-from dsm_native._base.stale_segments import FOLDER
+from dsm_native._base.lifetime.stale_segments import FOLDER
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.budget import Budget
 from dsm_native._native.cluster.handle import Handle

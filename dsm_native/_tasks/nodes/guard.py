@@ -1,8 +1,9 @@
 """Conduct the stop of a unit, and remove an opened cluster after all participants were killed.
 
 This standalone program runs by path without the package and imports very little. Each unit
-(_base/unit.py) that uses a cluster has one. The cluster does not depend on it. If it is killed, the
-next process to open the cluster starts another, and starting any cluster removes expired ones.
+(_base/lifetime/unit.py) that uses a cluster has one. The cluster does not depend on it. If it is
+killed, the next process to open the cluster starts another, and starting any cluster removes
+expired ones.
 
 If the cluster expires or has a stored schedule (checkpoints/schedule.py), one guard is *in charge*.
 It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for
@@ -31,14 +32,14 @@ import time
 if __package__:
     import signal
 
-    from dsm_native._base import unit
+    from dsm_native._base.lifetime import unit
     from dsm_native._native.lifetime import header, limits, rules
     from dsm_native._tasks.nodes import store_server, user
 else:
     signal = __import__("_signal")  # the enums of `signal` would take a third of the start
     sys.path += [
         f"{os.path.dirname(__file__)}/{one}"
-        for one in ("", "../../_base", "../../_native/lifetime")
+        for one in ("", "../../_base/lifetime", "../../_native/lifetime")
     ]
     header, limits, rules = map(__import__, ("header", "limits", "rules"))
     store_server, unit, user = map(__import__, ("store_server", "unit", "user"))

@@ -12,10 +12,10 @@ from functools import cache
 from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base import openmp_binding
 from dsm_native._base.startup import FIRST_DIRECTORY
-from dsm_native._base.thread_limits import build_environment
 from dsm_native._base.threads import green, importing, sleep
+from dsm_native._base.workers import openmp_binding
+from dsm_native._base.workers.thread_limits import build_environment
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._tasks.shipping import import_guard

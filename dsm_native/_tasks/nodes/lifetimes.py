@@ -12,12 +12,12 @@ import os
 import threading
 from collections.abc import Mapping
 
+from dsm_native._base.lifetime.stale_segments import FOLDER, MP_PRIVATE, control_of
+from dsm_native._base.lifetime.unit import GUARD, find_unit, is_locked
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
-from dsm_native._base.restart import Restarts, find_ready_pids
-from dsm_native._base.stale_segments import FOLDER, MP_PRIVATE, control_of
 from dsm_native._base.threads import importing
-from dsm_native._base.unit import GUARD, find_unit, is_locked
+from dsm_native._base.workers.restart import Restarts, find_ready_pids
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import (

@@ -22,10 +22,10 @@ import select
 import struct
 from collections.abc import Iterator
 
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.unit import find_unit
 from dsm_native._base.per_process import PerHandle, PerProcess
-from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread, guarded, importing, unpatched
-from dsm_native._base.unit import find_unit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.forks import call_in_child

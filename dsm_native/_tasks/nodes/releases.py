@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
-from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of, segment_of
 from dsm_native._native import steady_time as time
 from dsm_native._tasks.nodes import import_inputs
 from dsm_native._tasks.nodes.launch import find_installation, python_path

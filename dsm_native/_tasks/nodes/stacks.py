@@ -11,8 +11,8 @@ import mmap
 import os
 from collections.abc import Callable
 
-from dsm_native._base.stacks import describe_final_stack
 from dsm_native._base.standard_streams import move_above_streams
+from dsm_native._base.workers.stacks import describe_final_stack
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import open_memfd
 from dsm_native._native.tasks.stack_report import STACK_REPORT_BYTES, StackReport

@@ -13,7 +13,7 @@ import os
 import struct
 from collections.abc import Callable
 
-from dsm_native._base.restart import describe_exit
+from dsm_native._base.workers.restart import describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime.proc import Stat

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from dsm_native._base.unit import NO_BACKGROUND_STARTS, NO_STARTS, find_unit, is_locked
+from dsm_native._base.lifetime.unit import NO_BACKGROUND_STARTS, NO_STARTS, find_unit, is_locked
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.lifetime.header import read_request
 from dsm_native._tasks.nodes.user import switch_user

@@ -7,8 +7,8 @@ calls these methods, so Ctrl-C does not interrupt them.
 
 from __future__ import annotations
 
-from dsm_native._base.restart import find_ready_pids
 from dsm_native._base.validation import START_TIMEOUT_S
+from dsm_native._base.workers.restart import find_ready_pids
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_exit, report_kill

@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from dsm_native._base.stale_segments import FOLDER
-from dsm_native._base.thread_limits import NUMBA, THREADS
-from dsm_native._base.worker_defaults import Defaults, Description
+from dsm_native._base.lifetime.stale_segments import FOLDER
+from dsm_native._base.workers.thread_limits import NUMBA, THREADS
+from dsm_native._base.workers.worker_defaults import Defaults, Description
 from dsm_native._native.tasks.worker_channel import ProcessState, SubmitterState
 from dsm_native._store import attached
 from dsm_native._tasks.nodes import preparation

@@ -15,9 +15,9 @@ import signal
 import subprocess
 import threading
 
-from dsm_native._base.restart import Restarts, describe_exit
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import START_TIMEOUT_S
+from dsm_native._base.workers.restart import Restarts, describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import limits

@@ -27,11 +27,11 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
-from dsm_native._base.ending import ACTORS, is_asked
 from dsm_native._base.giving_up import find_given_up, note_inputs, note_timeout
+from dsm_native._base.lifetime.ending import ACTORS, is_asked
 from dsm_native._base.per_process import PerHandle, PerProcess
-from dsm_native._base.restart import describe_exit
 from dsm_native._base.threads import Thread, green
+from dsm_native._base.workers.restart import describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.ctrl_c import note_wait

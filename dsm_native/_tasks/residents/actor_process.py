@@ -25,10 +25,10 @@ from collections.abc import Callable
 from types import CoroutineType
 from typing import Any
 
-from dsm_native._base import ending, unit
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime import ending, unit
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle

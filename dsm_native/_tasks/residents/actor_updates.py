@@ -14,8 +14,8 @@ import pickle
 import signal
 from typing import Any
 
+from dsm_native._base.lifetime.unit import is_worker
 from dsm_native._base.log import warn
-from dsm_native._base.unit import is_worker
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime.proc import Stat

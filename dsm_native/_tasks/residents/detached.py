@@ -19,14 +19,14 @@ from posix import urandom
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native._base.background import run_step
-from dsm_native._base.jobs import describe_other_job
-from dsm_native._base.map_arguments import check_buffersize, check_chunksize
-from dsm_native._base.memory_limit import MemoryLimit
+from dsm_native._base.lifetime.jobs import describe_other_job
 from dsm_native._base.notes import note_item, wrap_stop_iteration
 from dsm_native._base.per_process import PerHandle, PerProcess
-from dsm_native._base.task_settings import TaskSettings
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_flag
+from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
+from dsm_native._base.workers.memory_limit import MemoryLimit
+from dsm_native._base.workers.task_settings import TaskSettings
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dsm_native._base.memory_limit import Limited
+from dsm_native._base.workers.memory_limit import Limited
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import call_copying

@@ -32,7 +32,7 @@ from typing import Any
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.exit_status import describe_exit
-from dsm_native._base.unit import SIGNAL_SPREAD_S
+from dsm_native._base.lifetime.unit import SIGNAL_SPREAD_S
 from dsm_native._native import steady_time as time
 from dsm_native._native.values import stored_names
 from dsm_native._native.waiting import version_of

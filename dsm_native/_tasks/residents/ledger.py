@@ -37,10 +37,10 @@ from functools import cached_property
 from posix import urandom
 from typing import Any, NamedTuple
 
-from dsm_native._base.memory_limit import MemoryLimit
+from dsm_native._base.lifetime.unit import read_stops
 from dsm_native._base.per_process import PerHandle
-from dsm_native._base.unit import read_stops
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._base.workers.memory_limit import MemoryLimit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import header

@@ -17,11 +17,11 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from dsm_native._base.restart import describe_exit
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
 from dsm_native._base.threads import Thread
-from dsm_native._base.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._base.workers.restart import describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import decide_restart

@@ -31,9 +31,9 @@ from collections.abc import Callable
 from itertools import chain, takewhile
 from typing import Any
 
-from dsm_native._base.restart import describe_exit
 from dsm_native._base.sockets import open_pair
 from dsm_native._base.threads import Thread
+from dsm_native._base.workers.restart import describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.lifetime import limits

@@ -10,8 +10,8 @@ from concurrent import futures
 from typing import Any, ParamSpec, TypeVar
 
 from dsm_native._base.exit_steps import stems_from_ctrl_c
-from dsm_native._base.map_arguments import check_buffersize, check_chunksize
-from dsm_native._base.task_settings import TaskSettings, check_settings
+from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
+from dsm_native._base.workers.task_settings import TaskSettings, check_settings
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._store.attached import reattach_scheduler
 from dsm_native._store.regions.region import Region

@@ -15,7 +15,7 @@ import gc
 import weakref
 from collections.abc import Callable
 
-from dsm_native._base.process_size import HAS_RESERVE, read_sizes
+from dsm_native._base.workers.process_size import HAS_RESERVE, read_sizes
 from dsm_native._native import steady_time as time
 from dsm_native._native.weak_set import WeakSet
 

@@ -26,8 +26,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dsm_native._base import memory_limit
 from dsm_native._base.threads import Thread
+from dsm_native._base.workers import memory_limit
 from dsm_native._native import steady_time as time
 from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.tasks.task_lock import guard_class

@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterable
 from posix import urandom
 from typing import Any
 
-from dsm_native._base.ending import has_lock, poll, set_lock
 from dsm_native._base.giving_up import find_given_up
-from dsm_native._base.unit import ORPHANS, UNITS
+from dsm_native._base.lifetime.ending import has_lock, poll, set_lock
+from dsm_native._base.lifetime.unit import ORPHANS, UNITS
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._store.regions.hidden import cached_region

@@ -24,7 +24,7 @@ from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
-from dsm_native._base.stale_segments import FOLDER
+from dsm_native._base.lifetime.stale_segments import FOLDER
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_pickle

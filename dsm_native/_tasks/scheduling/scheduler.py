@@ -49,7 +49,7 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.jobs import describe_other_job
+from dsm_native._base.lifetime.jobs import describe_other_job
 from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time

@@ -32,7 +32,7 @@ from posix import (
 )
 from typing import Any
 
-from dsm_native._base.descriptors import reopen_descriptor
+from dsm_native._base.files.descriptors import reopen_descriptor
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.tasks.payload import checksum
 from dsm_native._tasks.scheduling.spill_ledger import Ledger, extract_offset, name_ledger

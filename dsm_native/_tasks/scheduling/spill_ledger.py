@@ -16,8 +16,8 @@ import struct
 from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
-from dsm_native._base.descriptors import reopen_descriptor
-from dsm_native._base.unit import F_OFD_SETLK, F_OFD_SETLKW, file_lock
+from dsm_native._base.files.descriptors import reopen_descriptor
+from dsm_native._base.lifetime.unit import F_OFD_SETLK, F_OFD_SETLKW, file_lock
 
 _SLOT = struct.Struct("<QQQQ")  # start, end, serial number, and the last one that was freed
 _FREED_AT = 24

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 # `submit` and `map` need these. Neither a signal handler nor a forked child may find them half
 # imported, so they are imported here, by the thread that creates the scheduler.
 import dsm_native._base.progress
-import dsm_native._base.worker_logs
+import dsm_native._base.workers.worker_logs
 import dsm_native._tasks.scheduling.executor
 import dsm_native._tasks.scheduling.finishing  # noqa: F401
-from dsm_native._base.stale_segments import detached
+from dsm_native._base.lifetime.stale_segments import detached
 from dsm_native._tasks.nodes.lifetimes import ensure_guard
 from dsm_native._tasks.nodes.observer import Observer
 from dsm_native._tasks.nodes.relay import start_relay

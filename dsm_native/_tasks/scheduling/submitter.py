@@ -15,11 +15,11 @@ from posix import urandom
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.giving_up import note_inputs
-from dsm_native._base.memory_limit import Limited, MemoryLimit
+from dsm_native._base.lifetime.spare_nodes import remove_idle, with_added_nodes
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.spare_nodes import remove_idle, with_added_nodes
-from dsm_native._base.task_settings import TaskSettings
+from dsm_native._base.workers.memory_limit import Limited, MemoryLimit
+from dsm_native._base.workers.task_settings import TaskSettings
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
 from dsm_native._native.ctrl_c import note_submission

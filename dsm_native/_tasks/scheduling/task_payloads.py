@@ -23,7 +23,7 @@ from collections.abc import Callable
 from itertools import filterfalse
 from typing import Any
 
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.budget import Budget
 from dsm_native._native.cluster.handle import Handle

@@ -20,7 +20,7 @@ from posix import urandom
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._native import upstream
 from dsm_native._native.lifetime.proc import Stat
 from dsm_native._store import attached

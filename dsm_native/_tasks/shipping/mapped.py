@@ -18,7 +18,7 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from dsm_native._base.stale_segments import FOLDER
+from dsm_native._base.lifetime.stale_segments import FOLDER
 from dsm_native._native import upstream
 from dsm_native._native.arrays.files import find_address
 from dsm_native._native.lifetime.proc import list_mappings

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from dsm_native._base.descriptors import reopen_descriptor
+from dsm_native._base.files.descriptors import reopen_descriptor
 from dsm_native._native import upstream
 from dsm_native._tasks.shipping import tensors
 from dsm_native._values.arrays.sent_copies import find_storage

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._base.validation import NODES_MAX, check_count, processors
 from dsm_native._cluster.cluster import Cluster, current
 from dsm_native._native import steady_time as time

@@ -7,9 +7,9 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
-from dsm_native._base import other_releases, stale_segments
+from dsm_native._base.lifetime import other_releases, stale_segments
+from dsm_native._base.lifetime.stale_segments import MP_STORE_FILE
 from dsm_native._base.printable import format_size
-from dsm_native._base.stale_segments import MP_STORE_FILE
 from dsm_native._cluster import expiry
 from dsm_native._cluster.cluster import visit
 from dsm_native._native import steady_time as time

@@ -15,8 +15,8 @@ from typing import Any
 
 import psutil
 
-from dsm_native._base import other_releases, stale_segments
-from dsm_native._base.ending import release_workers
+from dsm_native._base.lifetime import other_releases, stale_segments
+from dsm_native._base.lifetime.ending import release_workers
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._cluster.expiry import has_write_back_cache

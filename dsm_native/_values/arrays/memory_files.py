@@ -47,7 +47,7 @@ from dsm_native._native.huge_pages import SharedMapping
 from dsm_native.exceptions import SystemCallError
 
 if TYPE_CHECKING:
-    from dsm_native._base.work_folders import Hold
+    from dsm_native._base.files.work_folders import Hold
 
 PATH_PREFIX = "/memfd:dsm-array-"
 _FROZEN_PREFIX = PATH_PREFIX + "frozen-"
@@ -144,7 +144,7 @@ class DiskFile(MemoryFile):
             options = "+held" * (hold is not None) + "+random" * (not has_readahead)
             path = identify_disk_file(descriptor.number) + urandom(12).hex() + options
         elif "+held" in path:
-            from dsm_native._base.work_folders import try_hold
+            from dsm_native._base.files.work_folders import try_hold
 
             folder = os.path.dirname(os.readlink(f"/proc/self/fd/{descriptor.number}"))
             self.hold = try_hold(folder, os.fstat(descriptor.number).st_ino, False)

@@ -16,7 +16,7 @@ import weakref
 from functools import partial
 from typing import Any
 
-from dsm_native._base.descriptors import reopen_descriptor
+from dsm_native._base.files.descriptors import reopen_descriptor
 from dsm_native._base.retention import poll_hidden
 from dsm_native._native.arrays.files import OwnedDescriptor, are_descriptors_hidden
 from dsm_native._native.forks import call_in_child

@@ -20,11 +20,11 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from dsm_native._base.file_systems import is_local, refresh_path
+from dsm_native._base.files.file_systems import is_local, refresh_path
+from dsm_native._base.files.work_folders import create_locks
 from dsm_native._base.log import inform
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.threads import sleep
-from dsm_native._base.work_folders import create_locks
 from dsm_native._native.arrays.files import may_chown
 from dsm_native._values.frozen.nfs_files import Replacement, may_have_remote_readers
 from dsm_native._values.frozen.source_access import Access

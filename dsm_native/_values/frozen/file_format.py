@@ -14,7 +14,7 @@ import struct
 import sys
 from typing import Any
 
-from dsm_native._base.locked_files import find_retained, retain_if_locked
+from dsm_native._base.files.locked_files import find_retained, retain_if_locked
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor, is_on_nfs
 from dsm_native._native.frozen import frozen
@@ -113,7 +113,7 @@ def read_status(path: str, refreshed: set[str] | None = None) -> os.stat_result:
     except OSError as error:  # NFS also caches that a name is missing
         if error.errno not in (errno.ENOENT, errno.ESTALE):
             raise
-    from dsm_native._base.file_systems import refresh_path
+    from dsm_native._base.files.file_systems import refresh_path
 
     refresh_path(path, refreshed)
     return os.stat(path)
@@ -138,7 +138,7 @@ def _open_current(location: str) -> tuple[OwnedDescriptor | None, Any]:
         if not is_on_nfs(location, status.st_dev):
             return _open_for_reading(location), None
     except FileNotFoundError:  # NFS caches that a name is missing, and a writer may have moved it
-        from dsm_native._base.work_folders import has_locks
+        from dsm_native._base.files.work_folders import has_locks
 
         folder = os.path.realpath(location)
         while not os.path.exists(folder):

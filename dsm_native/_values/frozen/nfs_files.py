@@ -23,9 +23,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from dsm_native._base.file_systems import has_global_locks, refresh_path, refresh_status
-from dsm_native._base.standard_streams import move_above_streams
-from dsm_native._base.work_folders import (
+from dsm_native._base.files.file_systems import has_global_locks, refresh_path, refresh_status
+from dsm_native._base.files.work_folders import (
     SLOTS,
     WORK_FOLDER,
     Hold,
@@ -35,6 +34,7 @@ from dsm_native._base.work_folders import (
     open_locks,
     try_hold,
 )
+from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor, is_on_nfs
 from dsm_native._native.frozen.frozen import hash_bytes

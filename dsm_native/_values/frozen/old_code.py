@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 
-from dsm_native._base.file_systems import is_on_overlay
+from dsm_native._base.files.file_systems import is_on_overlay
 from dsm_native._native import steady_time as time
 from dsm_native._native.lifetime.proc import Stat
 

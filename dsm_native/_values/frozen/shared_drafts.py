@@ -16,15 +16,15 @@ from _socket import AF_UNIX, socket
 from contextlib import suppress
 from posix import urandom
 
-from dsm_native._base.file_systems import has_global_locks, is_local, refresh_path
-from dsm_native._base.standard_streams import move_above_streams
-from dsm_native._base.work_folders import (
+from dsm_native._base.files.file_systems import has_global_locks, is_local, refresh_path
+from dsm_native._base.files.work_folders import (
     SLOTS,
     WORK_FOLDER,
     create_work_file,
     lock_slot,
     open_locks,
 )
+from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.lifetime.proc import read_start
 from dsm_native._values.frozen.nfs_files import shorten_name

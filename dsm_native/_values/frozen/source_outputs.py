@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from dsm_native._base.work_folders import WORK_FOLDER
+from dsm_native._base.files.work_folders import WORK_FOLDER
 from dsm_native._values.frozen.file_format import FrozenFile
 from dsm_native.exceptions import DSMError
 

@@ -7,8 +7,8 @@ import os
 import stat
 from collections.abc import Iterator
 
-from dsm_native._base.file_systems import drop_listing, has_listings_with_status
-from dsm_native._base.work_folders import WORK_FOLDER
+from dsm_native._base.files.file_systems import drop_listing, has_listings_with_status
+from dsm_native._base.files.work_folders import WORK_FOLDER
 from dsm_native._native.arrays.files import is_on_nfs
 from dsm_native._values.frozen.file_format import read_status
 from dsm_native._values.frozen.source_outputs import Outputs, identify

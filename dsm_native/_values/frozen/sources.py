@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from dsm_native._base.locked_files import close_unlocked, retain_if_locked
+from dsm_native._base.files.locked_files import close_unlocked, retain_if_locked
 from dsm_native._native import steady_time as time
 from dsm_native._values.frozen.file_format import hash_file, open_regular, read_status
 from dsm_native._values.frozen.proofs import Proofs, hash_fields
@@ -95,7 +95,7 @@ class Source:
         """Return whether every write from now on changes the stamp. This waits a tick at most."""
         if (tick_s := self.get_tick_s()) != _TICK_S:
             return not tick_s
-        from dsm_native._base.file_systems import is_local
+        from dsm_native._base.files.file_systems import is_local
 
         deadline, has_our_clock = time.monotonic() + tick_s, False
         with suppress(OSError):  # another process has replaced it

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER
+from dsm_native._base.lifetime.stale_segments import FOLDER
 
 SHAPE = (64, 4096)
 

@@ -14,7 +14,7 @@ import pytest
 from processes import await_removal, eventually, expect_line, run, started
 
 import dsm_native as dsm
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 
 
 def semaphores(name: str) -> list[Path]:

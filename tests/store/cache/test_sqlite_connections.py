@@ -16,7 +16,7 @@ from children import Child
 from processes import run
 
 import dsm_native as dsm
-from dsm_native._base import sqlite_files
+from dsm_native._base.files import sqlite_files
 from dsm_native._native.sqlite import connections
 from dsm_native.stores import SQLite
 

@@ -12,7 +12,7 @@ import pytest
 from children import Child
 from processes import eventually, run
 
-from dsm_native._base import sqlite_files
+from dsm_native._base.files import sqlite_files
 from dsm_native._native.sqlite import connections
 from dsm_native.stores import SQLite
 

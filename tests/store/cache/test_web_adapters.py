@@ -17,7 +17,7 @@ from children import Child
 from processes import await_removal, eventually, run
 
 import dsm_native as dsm
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._cluster.adapters import LINGER_S, cache_name, cluster_name
 from dsm_native._native.lifetime.header import DETACHED
 from dsm_native._store.cache import batches

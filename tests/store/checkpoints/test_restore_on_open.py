@@ -16,7 +16,7 @@ from processes import await_exit, await_removal, eventually, remove_segments, ru
 
 import dsm_native as dsm
 from dsm_native import cli
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._cluster.expiry import end_as_guard
 from dsm_native._cluster.restore import Loader
 from dsm_native._cluster.settings import ClusterSettings

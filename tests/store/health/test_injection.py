@@ -10,7 +10,7 @@ from members import node_of
 from processes import eventually, segments_of
 
 import dsm_native as dsm
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._store.health import detection
 
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 
 KEY_OFFSET, LOG_BYTES = 112, 1024 * 256  # csrc/replica/oplog.h
 JOURNAL_END_OFFSET = 64  # csrc/replica/consensus_state.h

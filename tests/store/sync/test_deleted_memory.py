@@ -11,7 +11,7 @@ from children import Child, forever
 from processes import eventually, fresh_name, run
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 
 MIB = 1 << 20
 

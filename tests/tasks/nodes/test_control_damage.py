@@ -16,7 +16,7 @@ from control_damage import areas, trial, wrong
 from segments import Segment
 
 import dsm_native as dsm
-from dsm_native._base import stale_segments
+from dsm_native._base.lifetime import stale_segments
 from dsm_native._native.lifetime.header import FIELDS
 
 AREAS = areas()

@@ -12,7 +12,7 @@ from processes import environment, run
 
 import dsm_native as dsm
 from dsm_native._base import cgroups, validation
-from dsm_native._base.thread_limits import THREADS
+from dsm_native._base.workers.thread_limits import THREADS
 from dsm_native._tasks.nodes.preparation import current_environment
 
 # Each line shows the state of a spawned child and of a node, which must be equal.

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from processes import environment, eventually, run
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import clean_expired
+from dsm_native._base.lifetime.stale_segments import clean_expired
 from dsm_native._tasks.nodes import preparation, releases
 
 SHOP = """

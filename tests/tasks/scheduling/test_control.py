@@ -16,7 +16,7 @@ import pytest
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native._base import process_size
+from dsm_native._base.workers import process_size
 from dsm_native._tasks.scheduling import cancellation, interrupts
 
 WAIT_S = 60

@@ -16,7 +16,7 @@ from threadpoolctl import threadpool_info
 
 import dsm_native as dsm
 import dsm_native.joblib_backend
-from dsm_native._base.thread_limits import THREADS
+from dsm_native._base.workers.thread_limits import THREADS
 
 marks = []
 
@@ -150,7 +150,7 @@ def test_numeric_libraries_use_as_many_threads_as_joblib_says(configured, monkey
 
 
 def test_more_jobs_than_nodes_run_at_once(cluster, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 0)
+    monkeypatch.setattr("dsm_native._base.lifetime.spare_nodes.IDLE_S", 0)
     together = cluster.barrier("together", 5, timeout=90)
 
     def work():
@@ -167,7 +167,7 @@ def test_more_jobs_than_nodes_run_at_once(cluster, monkeypatch):
 
 
 def test_added_nodes_serve_later_calls_until_the_cluster_is_closed(name, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 3600)
+    monkeypatch.setattr("dsm_native._base.lifetime.spare_nodes.IDLE_S", 3600)
     monkeypatch.setattr("dsm_native._cluster.settings.default_node_count", lambda: 2)
     with dsm.open(name, stripes=16) as cluster:  # it has no process yet
         together = cluster.barrier("together", 3, timeout=90)
@@ -187,8 +187,8 @@ def test_added_nodes_serve_later_calls_until_the_cluster_is_closed(name, monkeyp
 
 
 def test_added_node_does_not_allow_the_removal_of_the_last_one(tmp_path, monkeypatch):
-    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 3600)
-    monkeypatch.setattr("dsm_native._base.spare_nodes.REMOVAL_WAIT_S", 90)
+    monkeypatch.setattr("dsm_native._base.lifetime.spare_nodes.IDLE_S", 3600)
+    monkeypatch.setattr("dsm_native._base.lifetime.spare_nodes.REMOVAL_WAIT_S", 90)
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         with joblib.parallel_config("dsm_native", cluster=cluster):
             assert Parallel(n_jobs=2)(map(delayed(abs), [-1, -2])) == [1, 2]
@@ -210,8 +210,8 @@ def test_added_node_does_not_allow_the_removal_of_the_last_one(tmp_path, monkeyp
     ids=["node_count", "nodes", "add_node", "region", "task"],
 )
 def test_other_calls_do_not_see_the_nodes_of_a_finished_call(monkeypatch, count_nodes):
-    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 3600)
-    monkeypatch.setattr("dsm_native._base.spare_nodes.REMOVAL_WAIT_S", 90)
+    monkeypatch.setattr("dsm_native._base.lifetime.spare_nodes.IDLE_S", 3600)
+    monkeypatch.setattr("dsm_native._base.lifetime.spare_nodes.REMOVAL_WAIT_S", 90)
     with dsm.Cluster(1, stripes=16) as cluster, cluster.executor() as executor:
         with joblib.parallel_config("dsm_native", cluster=cluster):
             assert Parallel(n_jobs=2)(map(delayed(abs), [-1, -2])) == [1, 2]

@@ -16,7 +16,7 @@ from processes import eventually, started
 
 import dsm_native as dsm
 import dsm_native.mp
-from dsm_native._base import work_folders
+from dsm_native._base.files import work_folders
 from dsm_native._values.frozen import drafts, file_format, images, nfs_files, shared_drafts, sources
 
 

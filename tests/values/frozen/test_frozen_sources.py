@@ -25,7 +25,7 @@ from processes import run
 from small_shm import run_in_small_shm
 
 import dsm_native as dsm
-from dsm_native._base import locked_files
+from dsm_native._base.files import locked_files
 from dsm_native._native.frozen import frozen
 from dsm_native._values.frozen import drafts, file_origins, sources
 from dsm_native._values.frozen.file_format import FrozenFile

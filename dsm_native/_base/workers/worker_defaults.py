@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base import random_generators, thread_limits
-from dsm_native._base.random_generators import Marks, Seeds
 from dsm_native._base.threads import importing
+from dsm_native._base.workers import random_generators, thread_limits
+from dsm_native._base.workers.random_generators import Marks, Seeds
 from dsm_native._native import upstream
 
 if TYPE_CHECKING:
-    from dsm_native._base.log_channel import LogServer
+    from dsm_native._base.workers.log_channel import LogServer
 
 PROGRAMS_MAX = 8  # for which a host's worker collects log records
 
@@ -42,7 +42,7 @@ _served: Origin | None = None  # in a node: that of the current submitter
 
 def _load_logs() -> Any:
     with importing:
-        from dsm_native._base import worker_logs
+        from dsm_native._base.workers import worker_logs
 
     return worker_logs
 
@@ -54,7 +54,7 @@ def describe_logging(*options: bool) -> Any:
 
 def pausing_handlers() -> contextlib.AbstractContextManager[None]:
     """Return a context in which no thread of this process handles a worker's record."""
-    channel = upstream.find_imported("dsm_native._base.log_channel")
+    channel = upstream.find_imported("dsm_native._base.workers.log_channel")
     return contextlib.nullcontext() if channel is None else channel.pausing_handlers()
 
 
@@ -229,5 +229,5 @@ class WorkerState:
         self._redirect_loguru()
 
     def _redirect_loguru(self) -> None:
-        if self._reseedings and (sinks := sys.modules.get("dsm_native._base.loguru_sinks")):
+        if self._reseedings and (sinks := sys.modules.get("dsm_native._base.workers.loguru_sinks")):
             sinks.redirect()

@@ -13,8 +13,8 @@ import signal
 
 import psutil
 
-from dsm_native._base import stale_segments
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.lifetime import stale_segments
+from dsm_native._base.lifetime.stale_segments import FOLDER, control_of
 from dsm_native._native import steady_time as time
 from dsm_native._native.lifetime import header
 from dsm_native._native.lifetime.proc import list_mappings

@@ -18,9 +18,9 @@ import os
 import stat
 from contextlib import suppress
 
-from dsm_native._base.file_systems import refresh_path
+from dsm_native._base.files.file_systems import refresh_path
+from dsm_native._base.lifetime.unit import F_OFD_SETLK, lock_bytes
 from dsm_native._base.standard_streams import move_above_streams
-from dsm_native._base.unit import F_OFD_SETLK, lock_bytes
 from dsm_native._native.arrays.files import OwnedDescriptor, may_chown
 from dsm_native._native.huge_pages import SharedMapping
 

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from dsm_native._base.log_batches import Destination, defer_line
-from dsm_native._base.log_values import wrap_value
+from dsm_native._base.workers.log_batches import Destination, defer_line
+from dsm_native._base.workers.log_values import wrap_value
 from dsm_native._native import upstream
 
 _OWN_FIELDS = frozenset({"elapsed", "file", "level", "process", "thread", "time"})  # they pickle

@@ -9,7 +9,7 @@ import fcntl
 import os
 from collections.abc import Callable
 
-from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
+from dsm_native._base.lifetime.unit import F_OFD_SETLK, file_lock, is_locked
 
 WRITER = 1 << 34  # has or tries the lock; the bytes of checkpoints/occupancy.py are lower
 HOLDER = WRITER + 1  # has the lock

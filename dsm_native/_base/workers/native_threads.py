@@ -16,8 +16,8 @@ import threading
 from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
-from dsm_native._base.thread_limits import NUMBA
 from dsm_native._base.threads import importing
+from dsm_native._base.workers.thread_limits import NUMBA
 from dsm_native._native.lifetime.proc import Stat, list_mappings, list_numbers
 
 _OMP_PAUSE_SOFT = 1

@@ -26,9 +26,9 @@ from typing import Any
 
 from dsm_native._base import exit_steps, threads
 from dsm_native._base.deadline import SLICE_S
-from dsm_native._base.log_batches import flush_lines
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.sockets import open_pair, open_socket
+from dsm_native._base.workers.log_batches import flush_lines
 from dsm_native._native import steady_time as time
 from dsm_native._native.polling import is_readable
 

@@ -13,8 +13,8 @@ import contextlib
 import fcntl
 from collections.abc import Callable
 
+from dsm_native._base.lifetime.unit import ENDING, F_OFD_SETLK, file_lock, is_locked
 from dsm_native._base.threads import importing, sleep
-from dsm_native._base.unit import ENDING, F_OFD_SETLK, file_lock, is_locked
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import limits

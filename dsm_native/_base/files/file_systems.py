@@ -10,7 +10,7 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from contextlib import suppress
 
-from dsm_native._base.locked_files import close_unlocked, retain_if_locked
+from dsm_native._base.files.locked_files import close_unlocked, retain_if_locked
 from dsm_native._native.arrays.files import OwnedDescriptor, fetch_status, read_file_system_type
 
 _OVERLAY = 0x794C7630

@@ -23,7 +23,7 @@ F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's 
 UNITS = (1 << 28) - 57  # a prime
 # The first lock of each range. A range has one lock per unit.
 GUARD, NO_STARTS, NO_BACKGROUND_STARTS = (UNITS * index for index in range(1, 4))
-ENDING = UNITS - 7  # the first of six locks (_base/ending.py)
+ENDING = UNITS - 7  # the first of six locks (_base/lifetime/ending.py)
 SCHEDULING = UNITS - 1  # one lock, held while a process stores the checkpoint schedule
 FINISHED = 4 * UNITS  # plus a participant's slot: it writes no more (checkpoints/visits.py)
 SAVERS = 5 * UNITS  # plus a participant's slot: its final checkpoint is still to come

@@ -21,10 +21,10 @@ import sys
 from functools import partial
 from typing import Any, NamedTuple
 
-from dsm_native._base import log_channel, loguru_sinks
-from dsm_native._base.log_batches import PIPE_BYTES, Destination, defer_line, flush_lines
-from dsm_native._base.log_values import wrap_value
-from dsm_native._base.log_writers import write_line
+from dsm_native._base.workers import log_channel, loguru_sinks
+from dsm_native._base.workers.log_batches import PIPE_BYTES, Destination, defer_line, flush_lines
+from dsm_native._base.workers.log_values import wrap_value
+from dsm_native._base.workers.log_writers import write_line
 from dsm_native._native.forks import call_in_child
 
 # `multiprocessing` configures its logger in each child. PyTorch traces if its logger has a handler.

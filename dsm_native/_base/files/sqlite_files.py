@@ -26,7 +26,7 @@ from queue import Empty
 from typing import Any, TypeVar
 
 from dsm_native._base import threads
-from dsm_native._base.file_systems import is_local, refresh_path
+from dsm_native._base.files.file_systems import is_local, refresh_path
 from dsm_native._native import steady_time as time
 from dsm_native._native.sqlite.connections import Pool, Scan, Spool, was_forked_in_step
 from dsm_native.exceptions import ForkedError

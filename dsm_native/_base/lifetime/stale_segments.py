@@ -22,8 +22,8 @@ import re
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable, Iterator
 
+from dsm_native._base.lifetime.unit import F_OFD_SETLK, GUARD, UNITS, file_lock, is_locked
 from dsm_native._base.threads import sleep
-from dsm_native._base.unit import F_OFD_SETLK, GUARD, UNITS, file_lock, is_locked
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import find_user
 from dsm_native._native.cluster.members import (

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from dsm_native._base.process_size import occupy_reserve, read_sizes
+from dsm_native._base.workers.process_size import occupy_reserve, read_sizes
 from dsm_native._native.data_limit import CEILING_MARK, count_exempt_bytes
 from dsm_native._stored import stably_named
 

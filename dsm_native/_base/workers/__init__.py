@@ -1,0 +1,1 @@
+"""The settings, limits, seeds and logs that the workers of pools and of clusters share."""
