@@ -12,7 +12,8 @@ Packages:
     arrays            shared arrays
     frozen            frozen containers
     primitives        locks, barriers, queues, channels and counters
-    tasks             mailboxes, batches and payloads
+    tasks             the tasks of a cluster: mailboxes, batches and payloads
+    mp                the pools, queues and pipes of `dsm_native.mp`
     checkpoints       saving and loading
     lifetime          the rules for the end of a cluster, in plain Python for the guard
     sqlite            the connections of `stores.SQLite`
@@ -30,6 +31,7 @@ Modules that the packages share:
     forks               fork handlers that also follow a fork by C code
     huge_pages          mappings of shared memory outside a cluster
     data_limit          the exemption of shared data from `memory_limit`
+    stack_report        a worker's stack, for its owner to read
     open_items          the queue items that running tasks have not acknowledged
     weak_set            a weak set that threads may change during an iteration
     parsing             conversion of arguments to plain values

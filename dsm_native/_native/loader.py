@@ -10,19 +10,20 @@ from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
 
 _BINDINGS = {
-    "": "_cyutility _library ctrl_c data_limit faults forks huge_pages polling stalls waiting",
+    "": "_cyutility _library ctrl_c data_limit faults forks huge_pages polling stack_report stalls "
+    "waiting",
     "arrays.": "array array_directory array_notifier files pages",
     "caches.": "cache",
     "checkpoints.": "checkpoint frames reload",
     "cluster.": "budget census check handle members nodes ring",
     "frozen.": "data_hash frozen",
-    "primitives.": "atomics channel fifo listener lock pipe queue rendezvous sync sync_limit turns",
+    "mp.": "blocks call_queue fifo pipe spool",
+    "primitives.": "atomics channel listener lock queue rendezvous sync sync_limit turns",
     "regions.": "key_lock mirror reader region series transaction",
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",
     "sqlite.": "connections",
-    "tasks.": "actor_calls blocks call_meter call_queue completion item_pickles lending "
-    "mailbox object_graph payload sigterm spool stack_report task_lock watch worker_channel "
-    "worker_endpoint",
+    "tasks.": "actor_calls call_meter completion item_pickles lending mailbox object_graph payload "
+    "sigterm task_lock watch worker_channel worker_endpoint",
     "testing.": "detector paxos raft replicas two_phase",
     "values.": "codec entries hold messages pickles record_codec view",
 }

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from dsm_native._base.notes import add_note
-from dsm_native._native.tasks.call_queue import is_definition
+from dsm_native._native.mp.call_queue import is_definition
 from dsm_native._tasks.shipping import mapped, pickling
 from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
 from dsm_native._tasks.shipping.namespaces import globals_assigned_by, globals_of

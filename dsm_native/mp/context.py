@@ -78,7 +78,7 @@ class Context(standard.BaseContext):
 
         def Pipe(self, duplex=True):
             """Return two connected ends. Without `duplex`, only the second one can send."""
-            from dsm_native._native.primitives.pipe import create_pipe
+            from dsm_native._native.mp.pipe import create_pipe
 
             return create_pipe(duplex)
 

@@ -15,7 +15,7 @@ from dsm_native._base.log import warn
 from dsm_native._base.standard_streams import dropping_unwritable_output
 from dsm_native._base.workers.stacks import describe_final_stack
 from dsm_native._native import steady_time as time
-from dsm_native._native.tasks.call_queue import WorkerGauge
+from dsm_native._native.mp.call_queue import WorkerGauge
 from dsm_native.mp.stacks import OUTER_FILES, describe_activity, describe_items
 from dsm_native.mp.worker import Program
 

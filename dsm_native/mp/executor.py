@@ -29,7 +29,7 @@ from dsm_native._base.workers.map_arguments import check_buffersize, check_chunk
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.ctrl_c import note_submission, note_wait, was_interrupted
-from dsm_native._native.tasks.call_queue import CALL, STARMAP, Cursor, FutureJob
+from dsm_native._native.mp.call_queue import CALL, STARMAP, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp.deaths import RETRY_ADVICE, Death

@@ -15,7 +15,7 @@ from types import BuiltinFunctionType, FunctionType
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import importing
-from dsm_native._native.tasks.call_queue import Sighting, find_repeated, list_unchecked
+from dsm_native._native.mp.call_queue import Sighting, find_repeated, list_unchecked
 from dsm_native._native.values.messages import is_customized
 from dsm_native.exceptions import UsageError
 from dsm_native.mp.script import WorkerScript

@@ -24,7 +24,7 @@ from itertools import count, islice
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.tasks.call_queue import (
+from dsm_native._native.mp.call_queue import (
     CALL,
     PARCEL,
     BaseParcel,

@@ -18,7 +18,7 @@ from dsm_native._base.files.descriptors import reopen_descriptor
 from dsm_native._base.threads import importing
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.huge_pages import SharedMapping
-from dsm_native._native.tasks.spool import open_memory_file
+from dsm_native._native.mp.spool import open_memory_file
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.mp.descriptors import Descriptor
 

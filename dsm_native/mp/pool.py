@@ -14,7 +14,7 @@ from multiprocessing.pool import ThreadPool as ThreadPool
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
-from dsm_native._native.tasks.call_queue import (
+from dsm_native._native.mp.call_queue import (
     MAP,
     STARMAP,
     CallJob,

@@ -14,8 +14,8 @@ from typing import Any
 
 from dsm_native import exceptions
 from dsm_native._base.per_process import PerProcess
-from dsm_native._native.primitives.fifo import Fifo, open_event
-from dsm_native._native.tasks.spool import open_memory_file
+from dsm_native._native.mp.fifo import Fifo, open_event
+from dsm_native._native.mp.spool import open_memory_file
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.private_members import declare_absent
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import importing
 from dsm_native._native import upstream
-from dsm_native._native.tasks.call_queue import dump_call, is_definition, list_definitions
+from dsm_native._native.mp.call_queue import dump_call, is_definition, list_definitions
 from dsm_native._native.values.messages import dump_part
 from dsm_native._tasks.shipping.sharing import has_identity
 from dsm_native.mp.script import WorkerScript

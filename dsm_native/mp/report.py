@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dsm_native._base.printable import format_size
-from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
+from dsm_native._native.mp.call_queue import OwnerEnd, WorkerGauge
 from dsm_native.mp.stacks import describe_call
 
 _BAR_COLUMNS = 24

@@ -14,7 +14,7 @@ from functools import cache, lru_cache
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
-from dsm_native._native.tasks.call_queue import is_definition, list_changed, list_definitions
+from dsm_native._native.mp.call_queue import is_definition, list_changed, list_definitions
 
 MAIN = ("__main__", "__mp_main__")
 CachedFunction: type = type(cache(int))

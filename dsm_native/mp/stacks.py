@@ -10,7 +10,7 @@ import os
 from dsm_native._base.threads import sleep
 from dsm_native._base.workers.stacks import ANSWER_SECONDS, format_stack
 from dsm_native._native import steady_time as time
-from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
+from dsm_native._native.mp.call_queue import OwnerEnd, WorkerGauge
 from dsm_native.mp.arguments import format_arguments
 
 # The outer frames are the pool's, or those of the parent that forked the worker.

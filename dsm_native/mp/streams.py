@@ -6,7 +6,7 @@ from collections.abc import Callable
 from multiprocessing import pool
 from typing import Any
 
-from dsm_native._native.tasks.call_queue import StreamJob
+from dsm_native._native.mp.call_queue import StreamJob
 
 
 class StreamIterator(pool.IMapIterator):  # type: ignore[type-arg]

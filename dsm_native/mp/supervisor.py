@@ -1,7 +1,7 @@
 """The processes, threads and memory files behind a pool or an executor.
 
 Three daemon threads run until the queue stops. The feeder and the collector belong to the queue
-(`_native/tasks/call_owner.pxi`). The watcher replaces workers, enforces timeouts and finally frees
+(`_native/mp/call_owner.pxi`). The watcher replaces workers, enforces timeouts and finally frees
 the files. None of them refers to the pool, so an unused pool can be collected.
 """
 
@@ -21,8 +21,8 @@ from dsm_native._base.standard_streams import resetting_forked_buffers
 from dsm_native._base.threads import green, importing
 from dsm_native._base.workers.stacks import ANSWER_SECONDS
 from dsm_native._native import steady_time as time
-from dsm_native._native.tasks.call_queue import SPOOL_BYTES, OwnerEnd, WorkerGauge
-from dsm_native._native.tasks.spool import Spool, open_memory_file
+from dsm_native._native.mp.call_queue import SPOOL_BYTES, OwnerEnd, WorkerGauge
+from dsm_native._native.mp.spool import Spool, open_memory_file
 from dsm_native.mp.deaths import Death, DeathLog
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.packing import Packer

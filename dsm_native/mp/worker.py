@@ -18,8 +18,8 @@ from dsm_native._base.workers.worker_defaults import (
     pausing_handlers,
 )
 from dsm_native._native import upstream
-from dsm_native._native.tasks.call_queue import WorkerEnd
-from dsm_native._native.tasks.spool import Spool
+from dsm_native._native.mp.call_queue import WorkerEnd
+from dsm_native._native.mp.spool import Spool
 from dsm_native._native.values.generators import generator_reducers, reduce_global_generator
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.errors import PoolErrors

@@ -7,7 +7,7 @@ import sys
 from typing import Any
 
 from dsm_native._base.workers import native_threads, openmp_binding, thread_limits
-from dsm_native._native.tasks.spool import reuse_heap_blocks
+from dsm_native._native.mp.spool import reuse_heap_blocks
 from dsm_native.exceptions import UsageError
 
 # Numeric tasks otherwise spend about a tenth of their time on page faults in temporary arrays.

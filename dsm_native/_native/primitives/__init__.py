@@ -7,9 +7,7 @@ Modules:
     rendezvous        barriers, events and conditions
     queue             queues
     channel           broadcast channels
-    fifo              the queues of `dsm_native.mp`, which need no cluster
     sync_limit        the limits of semaphores, queues and channels
     atomics           counters and atomic arrays
     listener          waits in event loops, with event_loops.py
-    pipe              the connections of `mp.Pipe`
 """

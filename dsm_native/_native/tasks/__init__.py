@@ -1,4 +1,4 @@
-"""Bindings that carry tasks and results between processes.
+"""Bindings that carry tasks and results between the processes of a cluster.
 
 Modules:
     mailbox           records between a submitter and a node
@@ -11,11 +11,7 @@ Modules:
     sigterm           the signal handler of workers and actors
     lending           a client's redirected output, for workers to write to
     task_lock         the lock that makes these steps atomic without the GIL
-    call_queue        both ends of the queue of a pool in `dsm_native.mp`
-    spool             the large messages of such a queue
-    blocks            the large buffers of such a queue or of an `mp.Queue`, lent to a receiver
     call_meter        counts and times of a function's calls
-    stack_report      a worker's stack, for its owner to read
     watch             detection of changes within objects
     object_graph      searches of the objects that values refer to
     attempt.pxd       declarations from csrc/mem/attempt.h

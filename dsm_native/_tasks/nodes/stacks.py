@@ -15,7 +15,7 @@ from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.workers.stacks import describe_final_stack
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import open_memfd
-from dsm_native._native.tasks.stack_report import STACK_REPORT_BYTES, StackReport
+from dsm_native._native.stack_report import STACK_REPORT_BYTES, StackReport
 from dsm_native._tasks.nodes.launch import PACKAGE_PARENT
 
 ANSWER_S, POLL_S = 0.5, 0.001  # the caller has other tasks to serve

@@ -18,7 +18,7 @@ from processes import TIMEOUT_S, eventually, run
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native._native.tasks.call_queue import dump_call
+from dsm_native._native.mp.call_queue import dump_call
 from dsm_native._tasks.shipping.pickling import pickled
 from dsm_native._values.arrays import memory_files
 from dsm_native._values.arrays.shared_views import count_new_bytes

@@ -21,7 +21,7 @@ import pytest
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native._native.frozen.frozen import View, locate_view
-from dsm_native._native.tasks.call_queue import dump_call
+from dsm_native._native.mp.call_queue import dump_call
 from dsm_native._native.values import messages
 
 Point = collections.namedtuple("Point", "x y")

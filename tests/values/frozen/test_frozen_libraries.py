@@ -9,7 +9,7 @@ import pytest
 from processes import ROOT
 
 import dsm_native as dsm
-from dsm_native._native.tasks.call_queue import dump_call
+from dsm_native._native.mp.call_queue import dump_call
 from dsm_native._native.values import messages
 
 sys.path.insert(0, str(ROOT))

@@ -18,7 +18,7 @@ from small_shm import run_in_small_shm
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native._native.frozen.frozen import locate_view
-from dsm_native._native.tasks.call_queue import dump_call
+from dsm_native._native.mp.call_queue import dump_call
 from dsm_native._native.values import messages
 from dsm_native._native.values.view import PinnedBuffer
 from dsm_native._tasks.shipping.pickling import pickled

@@ -12,7 +12,7 @@ from libc.string cimport memset
 import faulthandler
 import os
 
-from dsm_native._native.tasks.spool import open_memory_file
+from dsm_native._native.mp.spool import open_memory_file
 
 
 cdef extern from "os/os_worker_signals.h" nogil:

@@ -1,5 +1,5 @@
 # The classes of spool.pyx.
-from dsm_native._native.tasks.blocks cimport Blocks
+from dsm_native._native.mp.blocks cimport Blocks
 from libc.stdint cimport uint64_t
 
 

@@ -1,13 +1,13 @@
 # The binding of csrc/mem/fifo.h: a queue of messages (values/messages.pyx) that needs no cluster.
 #
-# Each part of a message follows its word (tasks/blocks.pxd), unless it is in a block. No Python
+# Each part of a message follows its word (mp/blocks.pxd), unless it is in a block. No Python
 # code runs while an end is locked, so signal handlers and finalizers may use the queue.
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from dsm_native._native.gil cimport is_long_work
-from dsm_native._native.tasks.blocks cimport (
+from dsm_native._native.mp.blocks cimport (
     DSM_BLOCK_BYTES_MIN, IS_LAST, Block, Blocks, create_part, describe_part, dsm_atomic_u64,
     dsm_blocks, dsm_blocks_drop, is_in_block, size_of,
 )

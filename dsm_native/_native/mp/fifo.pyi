@@ -1,7 +1,7 @@
 from collections.abc import Callable
 from typing import Any, Self, final
 
-from dsm_native._native.tasks.blocks import Blocks
+from dsm_native._native.mp.blocks import Blocks
 
 def open_event() -> int: ...
 

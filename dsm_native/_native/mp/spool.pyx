@@ -11,7 +11,7 @@ from cpython.buffer cimport PyBUF_ANY_CONTIGUOUS, PyBuffer_Release, PyObject_Get
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_SetFromErrno
 from cpython.mem cimport PyMem_Free, PyMem_RawFree, PyMem_RawMalloc, PyMem_Realloc
-from dsm_native._native.tasks.blocks cimport (
+from dsm_native._native.mp.blocks cimport (
     IS_BYTES, SIZE_SHIFT, Block, describe_part, is_in_block, read_part, size_of,
 )
 from libc.string cimport memmove

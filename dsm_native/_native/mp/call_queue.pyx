@@ -20,11 +20,11 @@ from dsm_native._native.core cimport (
     uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.free_threading cimport HAS_GIL
-from dsm_native._native.tasks.blocks cimport (
+from dsm_native._native.mp.blocks cimport (
     DSM_BLOCKS_TABLE_ALIGNMENT, Blocks, dsm_blocks_drop, dsm_blocks_end, dsm_blocks_shm,
     dsm_blocks_trim, dsm_blocks_trim_due,
 )
-from dsm_native._native.tasks.spool cimport Span, Spool
+from dsm_native._native.mp.spool cimport Span, Spool
 from dsm_native._native.values.messages cimport dumps, loads
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t
@@ -47,7 +47,7 @@ from weakref import getweakrefcount
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.tasks.stack_report import StackReport
+from dsm_native._native.stack_report import StackReport
 from dsm_native._native.values import hold
 from dsm_native.exceptions import CorruptError
 

@@ -4,8 +4,8 @@ from typing import Any, Self, final
 
 from typing_extensions import disjoint_base
 
-from dsm_native._native.tasks.spool import Spool
-from dsm_native._native.tasks.stack_report import StackReport
+from dsm_native._native.mp.spool import Spool
+from dsm_native._native.stack_report import StackReport
 
 CALL: int
 MAP: int
