@@ -14,6 +14,7 @@ Packages:
     primitives        locks, barriers, queues, channels and counters
     tasks             the tasks of a cluster: mailboxes, batches and payloads
     mp                the pools, queues and pipes of `dsm_native.mp`
+    managers          the storage of `mp.Manager`'s dicts and lists
     checkpoints       saving and loading
     lifetime          the rules for the end of a cluster, in plain Python for the guard
     sqlite            the connections of `stores.SQLite`

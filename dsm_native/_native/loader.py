@@ -17,6 +17,7 @@ _BINDINGS = {
     "checkpoints.": "checkpoint frames reload",
     "cluster.": "budget census check handle members nodes ring",
     "frozen.": "data_hash frozen",
+    "managers.": "entries",
     "mp.": "blocks call_queue fifo pipe spool",
     "primitives.": "atomics channel listener lock queue rendezvous sync sync_limit turns",
     "regions.": "key_lock mirror reader region series transaction",
@@ -25,7 +26,7 @@ _BINDINGS = {
     "tasks.": "actor_calls call_meter completion item_pickles lending mailbox object_graph payload "
     "sigterm task_lock watch worker_channel worker_endpoint",
     "testing.": "detector paxos raft replicas two_phase",
-    "values.": "codec entries hold messages pickles record_codec view",
+    "values.": "codec hold messages pickles record_codec view",
 }
 MODULES = frozenset(
     f"dsm_native._native.{package}{name}"

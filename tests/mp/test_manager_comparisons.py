@@ -17,7 +17,7 @@ import dsm_native as dsm
 from dsm_native import mp
 from dsm_native._managers import tree
 from dsm_native._managers.owned import dicts, packed_tree
-from dsm_native._native.values import entries
+from dsm_native._native.managers import entries
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 

@@ -1,7 +1,7 @@
 """Bundles: objects that hold dozens of the values of one bulk call.
 
 Storing or deleting an object takes microseconds, which would be most of the time of such a call.
-`_native/values/bundles.pxi` has the format. Each bundle has a mask, a small object with a bit for
+`_native/managers/bundles.pxi` has the format. Each bundle has a mask, a small object with a bit for
 each value that is in use. After a container has dropped some of the values, `release`
 
     1. has the bundle and its mask deleted, if no bit remains or the mask is gone
@@ -21,7 +21,7 @@ from posix import urandom
 from typing import Any
 
 from dsm_native._base.per_process import PerProcess
-from dsm_native._native.values import entries as codec
+from dsm_native._native.managers import entries as codec
 from dsm_native._native.waiting import version_of
 from dsm_native._store.regions.region import DirectRegion
 from dsm_native.exceptions import (

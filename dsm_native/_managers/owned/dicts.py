@@ -13,7 +13,7 @@ from dsm_native._managers.addresses import address_of
 from dsm_native._managers.owned.owner import Owner, Stored, checked
 from dsm_native._managers.owned.table import Table
 from dsm_native._managers.proxy import MISSING, new_number
-from dsm_native._native.values.entries import (
+from dsm_native._native.managers.entries import (
     Batch,
     MissingPartError,
     Snapshot,

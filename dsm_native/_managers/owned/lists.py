@@ -13,7 +13,7 @@ from dsm_native._managers.owned.owner import Owner, Stored, checked
 from dsm_native._managers.owned.packed_tree import PackedTree
 from dsm_native._managers.owned.spare import require_spare
 from dsm_native._managers.proxy import MISSING, new_numbers
-from dsm_native._native.values import entries as codec
+from dsm_native._native.managers import entries as codec
 from dsm_native._native.values.hold import Hold
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import ClosedError, DSMError

@@ -12,7 +12,7 @@ from typing import Any
 
 from dsm_native._managers.owned.spare import free_spare, require_spare
 from dsm_native._managers.tree import Result, Snapshot, StaleSnapshotError, Tree
-from dsm_native._native.values import entries as codec
+from dsm_native._native.managers import entries as codec
 from dsm_native.exceptions import StoreFullError
 
 # ruff: noqa: D102 - the base class has the docstrings

@@ -15,9 +15,9 @@ from typing import Any
 
 from dsm_native._managers.owned.descriptors import Ticket
 from dsm_native._managers.owned.owner import SLICE_S, Owned, Owner
+from dsm_native._native.managers.entries import pack, unpack
 from dsm_native._native.parsing import Duration
 from dsm_native._native.primitives.rendezvous import ConditionCore
-from dsm_native._native.values.entries import pack, unpack
 from dsm_native._native.values.hold import Hold
 from dsm_native._store.sync import barriers, locks, queues
 from dsm_native.exceptions import DSMError, QueueEmptyError, QueueFullError

@@ -1,7 +1,7 @@
 """The storage of a dict, set or namespace, on which a change of any size is atomic.
 
 The root is stored under the table's number. It holds the latest changes, and refers to immutable
-objects: runs of older items (`_native/values/runs.pxi`) and large values, alone or in bundles.
+objects: runs of older items (`_native/managers/runs.pxi`) and large values, alone or in bundles.
 One conditional put of the root commits a change. A small change is only that put, without a lock.
 
 Only the holder of the table's lock creates and deletes the other objects:
@@ -33,7 +33,7 @@ from dsm_native._base.log import warn
 from dsm_native._managers.owned.owner import SLICE_S, Owner
 from dsm_native._managers.owned.spare import free_spare, require_spare
 from dsm_native._managers.proxy import new_number
-from dsm_native._native.values.entries import (
+from dsm_native._native.managers.entries import (
     MissingPartError,
     Snapshot,
     delete_objects,

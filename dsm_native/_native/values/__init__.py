@@ -13,7 +13,6 @@ Modules:
     indexes           pickles of pandas indexes
     script_names      the published definitions of `__main__`
     literals          parsing of stored literals
-    entries           the keys and values of `mp.Manager`'s objects
-    hold              the reference that keeps such an object alive
+    hold              the reference in a message that keeps an object of `mp.Manager` alive
     cpython_api.pxd   the parts of Python's C API that the codecs use
 """
