@@ -6,7 +6,7 @@ library's.
 """
 
 # This folder imports `_base` and the layers below that, and `_tasks.shipping` at its first use.
-# Only manager.py imports more, because a pool needs no cluster.
+# Only _manager.py imports more, because a pool needs no cluster.
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import sys
 from multiprocessing import *  # noqa: F403
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.standard_modules import forward_submodules
+from dsm_native.mp._standard_modules import forward_submodules
 from dsm_native.mp.context import ModuleContext
 
 if TYPE_CHECKING:
@@ -38,19 +38,19 @@ if TYPE_CHECKING:
     from dsm_native.mp import context as context
     from dsm_native.mp import pool as pool
     from dsm_native.mp import queues as queues
-    from dsm_native.mp.executor import ProcessPoolExecutor as ProcessPoolExecutor
-    from dsm_native.mp.report import ChunkReport as ChunkReport
-    from dsm_native.mp.report import PoolReport as PoolReport
-    from dsm_native.mp.report import WorkerReport as WorkerReport
+    from dsm_native.mp._executor import ProcessPoolExecutor as ProcessPoolExecutor
+    from dsm_native.mp._report import ChunkReport as ChunkReport
+    from dsm_native.mp._report import PoolReport as PoolReport
+    from dsm_native.mp._report import WorkerReport as WorkerReport
 else:
     __all__ = [*multiprocessing.__all__, "ProcessPoolExecutor"]
 
 # The module of each name that is imported at first use, so that a script starts sooner.
 _EXPORTS = {
-    "ProcessPoolExecutor": "executor",
-    "ChunkReport": "report",
-    "PoolReport": "report",
-    "WorkerReport": "report",
+    "ProcessPoolExecutor": "_executor",
+    "ChunkReport": "_report",
+    "PoolReport": "_report",
+    "WorkerReport": "_report",
 }
 
 _context = ModuleContext()
@@ -64,7 +64,7 @@ _import_submodule = forward_submodules(__name__, __path__)  # noqa: F405
 
 # A fork server imports the main script once, but each of its workers would import this again.
 if "multiprocessing.forkserver" in sys.modules:
-    importlib.import_module(f"{__name__}.worker")
+    importlib.import_module(f"{__name__}._worker")
 
 
 def _load_name(name: str) -> Any:

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dsm_native._native.parsing import Count, Duration, Size
-    from dsm_native.mp import executor, manager, pool
+    from dsm_native.mp import _executor as executor
+    from dsm_native.mp import _manager as manager
+    from dsm_native.mp import pool
 
 
 class Context(standard.BaseContext):
@@ -64,13 +66,13 @@ class Context(standard.BaseContext):
         self, max_workers: int | None = None, mp_context: Any = None, *args: Any, **kwargs: Any
     ) -> executor.ProcessPoolExecutor:
         """Create a `dsm_native.mp.ProcessPoolExecutor` whose default context is this one."""
-        from dsm_native.mp.executor import ProcessPoolExecutor
+        from dsm_native.mp._executor import ProcessPoolExecutor
 
         return ProcessPoolExecutor(max_workers, mp_context or self.get_context(), *args, **kwargs)
 
     def Manager(self) -> manager.Manager:
         """Create a manager whose pools come from this context."""
-        from dsm_native.mp.manager import Manager
+        from dsm_native.mp._manager import Manager
 
         return Manager(self.get_context())
 

@@ -25,14 +25,14 @@ from dsm_native._native.mp.call_queue import (
     StreamJob,
     list_unchecked,
 )
-from dsm_native.mp.diagnosis import Diagnosis
-from dsm_native.mp.errors import PoolErrors
-from dsm_native.mp.packing import INDEPENDENT, STATEFUL, Packer
-from dsm_native.mp.private_members import declare_absent
-from dsm_native.mp.streams import StreamIterator
-from dsm_native.mp.supervisor import Supervisor
-from dsm_native.mp.worker import Program
-from dsm_native.mp.worker_threads import WorkerThreads
+from dsm_native.mp._diagnosis import Diagnosis
+from dsm_native.mp._errors import PoolErrors
+from dsm_native.mp._packing import INDEPENDENT, STATEFUL, Packer
+from dsm_native.mp._private_members import declare_absent
+from dsm_native.mp._streams import StreamIterator
+from dsm_native.mp._supervisor import Supervisor
+from dsm_native.mp._worker import Program
+from dsm_native.mp._worker_threads import WorkerThreads
 
 if TYPE_CHECKING:
     from multiprocessing.pool import ApplyResult as ApplyResult

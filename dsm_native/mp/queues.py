@@ -16,8 +16,8 @@ from dsm_native import exceptions
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native.mp.fifo import Fifo, open_event
 from dsm_native._native.mp.spool import open_memory_file
-from dsm_native.mp.descriptors import Descriptor
-from dsm_native.mp.private_members import declare_absent
+from dsm_native.mp._descriptors import Descriptor
+from dsm_native.mp._private_members import declare_absent
 
 __all__ = ["JoinableQueue", "Queue", "SimpleQueue"]
 

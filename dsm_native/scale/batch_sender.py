@@ -13,7 +13,7 @@ from dsm_native._native.tasks.item_pickles import ItemPickler, Unsent
 from dsm_native._native.values.record_codec import dump_indexed
 from dsm_native._tasks.scheduling.item_types import check_for
 from dsm_native.exceptions import WorkerLostError
-from dsm_native.mp.stacks import describe_call
+from dsm_native.mp._stacks import describe_call
 from dsm_native.scale.batches import CALL, SINGLE, TIMED, Form, Task
 from dsm_native.scale.encoding import Needs, list_future_types, refuse_futures
 from dsm_native.scale.engines import DASK_INLINE_BYTES_MAX, DaskEngine

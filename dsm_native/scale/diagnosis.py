@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterable
 from typing import Any
 
-from dsm_native.mp.report import ChunkReport, PoolReport, WorkerReport
+from dsm_native.mp._report import ChunkReport, PoolReport, WorkerReport
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.host_batches import BatchReply
 from dsm_native.scale.meters import Reading, decode_name, read_stacks

@@ -26,7 +26,7 @@ from dsm_native._tasks.scheduling.maps import each_of, submit_all, submit_group
 from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.packing import unpack
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
-from dsm_native.mp.stacks import describe_call
+from dsm_native.mp._stacks import describe_call
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALLS_S, LISTED, TIMED
 from dsm_native.scale.dask_attempts import POLL_S, get_attempt
 from dsm_native.scale.messages import NUMBERS, Batch, encode_failure

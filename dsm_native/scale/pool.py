@@ -22,7 +22,7 @@ from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.exceptions import UsageError
-from dsm_native.mp.report import PoolReport
+from dsm_native.mp._report import PoolReport
 from dsm_native.scale.batch_sender import BatchSender
 from dsm_native.scale.batch_sizes import CHUNKS_PER_SLOT, REFRESH_S, Capacity
 from dsm_native.scale.batches import LISTED, SINGLE, TIMED, Failure

@@ -17,7 +17,7 @@ import torch
 from torch.utils import data
 
 from dsm_native._native import upstream
-from dsm_native.mp.reducers import Target
+from dsm_native.mp._reducers import Target
 from dsm_native.torch._batches import TensorQueue, replace_stacking
 
 

@@ -280,7 +280,7 @@ def compare(seed, path):
 
 def main(first, count):
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
-    for module in ("numpy", "dataclasses", "dsm_native.mp.pool", "dsm_native.mp.executor"):
+    for module in ("numpy", "dataclasses", "dsm_native.mp.pool", "dsm_native.mp._executor"):
         importlib.import_module(module)
     for module in ("popen_fork", "synchronize", "managers"):
         importlib.import_module(f"multiprocessing.{module}")

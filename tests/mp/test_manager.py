@@ -189,7 +189,7 @@ def test_nested_arrays_arrive_as_private_writable_copies(manager, rows, other):
 
 def test_manager_reports_a_lack_of_descriptors():
     ended = run("""
-import errno, resource, dsm_native.mp as mp, dsm_native.mp.manager
+import errno, resource, dsm_native.mp as mp, dsm_native.mp._manager
 for limit in range(3, 100):
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, 100))
     try:

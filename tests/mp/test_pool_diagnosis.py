@@ -16,7 +16,7 @@ from processes import TIMEOUT_S, eventually, run, stop
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native.mp.arguments import format_arguments
+from dsm_native.mp._arguments import format_arguments
 
 FORK = mp.get_context("fork")
 KINDS = pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
@@ -34,7 +34,7 @@ def test_retry_is_logged_with_its_signal_function_and_items(create, tmp_path, ca
 
 
 def test_many_deaths_are_summed_up(caplog, monkeypatch):
-    monkeypatch.setattr("dsm_native.mp.deaths.PERIOD_SECONDS", 1000)
+    monkeypatch.setattr("dsm_native.mp._deaths.PERIOD_SECONDS", 1000)
     with FORK.Pool(1) as pool:
         pool.map(os._exit, [3] * 16, return_exceptions=True)
     assert len(caplog.messages) == 11
@@ -74,7 +74,7 @@ def test_crash_of_several_threads_at_once_shows_the_stack():
 @pytest.mark.sampled(1)
 @KINDS
 def test_timeout_names_the_item_and_shows_the_stack(create, monkeypatch):
-    monkeypatch.setattr("dsm_native.mp.supervisor.ANSWER_SECONDS", TIMEOUT_S)
+    monkeypatch.setattr("dsm_native.mp._supervisor.ANSWER_SECONDS", TIMEOUT_S)
     expected = r"(?s)hang_at_seven on item 2\n.*sum\(range"
     with (
         create(1, task_timeout=2.5) as pool,
@@ -90,7 +90,7 @@ def test_stacks_show_a_worker_in_compiled_code_and_survive_a_stopped_one(monkeyp
         eventually(lambda: "sum(range(" in pool.stacks(), "the stack shows the line")
         assert pool.stacks().startswith(f"worker {pid}: running hang_at_seven on item 7, ")
         stop(pid)
-        monkeypatch.setattr("dsm_native.mp.stacks.ANSWER_SECONDS", 0.01)
+        monkeypatch.setattr("dsm_native.mp._stacks.ANSWER_SECONDS", 0.01)
         assert "no stack" in pool.stacks()
         os.kill(pid, signal.SIGCONT)
     assert pool.stacks() == "no worker is running"
@@ -98,8 +98,8 @@ def test_stacks_show_a_worker_in_compiled_code_and_survive_a_stopped_one(monkeyp
 
 def test_stacks_work_in_a_handler_and_leave_the_programs_handlers_in_effect():
     ended = run("""
-import faulthandler, os, resource, signal, dsm_native.mp as mp, dsm_native.mp.stacks
-mp.stacks.ANSWER_SECONDS = 100
+import faulthandler, os, resource, signal, dsm_native.mp as mp, dsm_native.mp._stacks
+mp._stacks.ANSWER_SECONDS = 100
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 reader, writer = os.pipe()
 def prepare():

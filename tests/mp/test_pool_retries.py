@@ -65,7 +65,7 @@ def test_timeout_does_not_break_an_executor():
 
 def limit_sleep(monkeypatch, seconds):
     for name, value in {"STUCK_SECONDS": seconds, "STUCK_FACTOR": 0, "POLL_SECONDS": 0.02}.items():
-        monkeypatch.setattr(f"dsm_native.mp.supervisor.{name}", value)
+        monkeypatch.setattr(f"dsm_native.mp._supervisor.{name}", value)
 
 
 def test_shutdown_ends_although_a_replacement_never_becomes_ready(tmp_path, monkeypatch):
@@ -144,7 +144,7 @@ def test_shutdown_ends_after_a_death_in_the_initializer(healthy, monkeypatch):
 
 def test_join_ends_if_one_replacement_blocks_and_the_other_keeps_dying(monkeypatch):
     limit_sleep(monkeypatch, 1)
-    monkeypatch.setattr("dsm_native.mp.supervisor.RESTART_SECONDS", 0.01)
+    monkeypatch.setattr("dsm_native.mp._supervisor.RESTART_SECONDS", 0.01)
     with FORK.Pool(2, *plan_starts("work", "work", "block", "die"), retries=2) as pool:
         eventually(lambda: pool.stacks().count(": waiting") == 2, "both workers are ready")
         result = pool.apply_async(os._exit, [1])
@@ -212,7 +212,7 @@ def test_retry_gets_the_arguments_of_the_first_attempt(tmp_path):
 
 
 def test_pool_regains_its_size_when_its_initializer_works_again(tmp_path, monkeypatch):
-    monkeypatch.setattr("dsm_native.mp.supervisor.RESTART_SECONDS", 0.01)
+    monkeypatch.setattr("dsm_native.mp._supervisor.RESTART_SECONDS", 0.01)
     with FORK.Pool(2, troubled.start_first_or_when_open, [tmp_path]) as pool:
         eventually(lambda: pool.report().deaths > 10, "many starts fail")
         (tmp_path / "open").touch()

@@ -157,6 +157,18 @@ for name in sys.argv[1:]:
     assert len(stable) == sum(len(names.split()) for names in _stored.HOMES.values())
 
 
+@pytest.mark.parametrize(
+    "path",
+    [
+        "mp.executor:ProcessPoolExecutor",
+        "mp.report:PoolReport",
+    ],
+)
+def test_public_class_of_a_subpackage_is_found_under_its_former_module(path):
+    package, _, name = re.split("[.:]", path)
+    assert load_path(f"dsm_native.{path}") is getattr(getattr(dsm, package), name)
+
+
 def test_records_and_errors_are_found_in_the_package_root():
     """Their modules may therefore move."""
     for kind in filter(inspect.isclass, paths.public_objects()):

@@ -33,7 +33,7 @@ WORDING_CHECK = re.compile(
     rf"|{MESSAGE}(?: [=!]=|\.(?:startswith|endswith|find|lower)\()"
 )
 # These errors of pickle, multiprocessing and SQLite differ from others only in their messages.
-READERS_OF_FOREIGN_ERRORS = ("/stored_names.py", "/inheritance.py", "/errors.py", "/stores.py")
+READERS_OF_FOREIGN_ERRORS = ("/stored_names.py", "/inheritance.py", "/_errors.py", "/stores.py")
 
 
 @each([path for path in bindings() if path.suffix in (".pyx", ".pxi")])

@@ -33,7 +33,7 @@ HANDLERS = {
         "_values/arrays/file_server.py",
         "_values/arrays/references.py",
         "_cluster/dashboard/server.py",
-        "mp/pieces.py",
+        "mp/_pieces.py",
         "_tasks/nodes/output.py",
         "_tasks/nodes/relay.py",
         "_tasks/nodes/subprocesses.py",

@@ -89,8 +89,8 @@ NAMED_ONLY = {
     "validation.py": {"dsm_native._cluster.cluster"},
     "anonymous.py": {"dsm_native._tasks.shipping.pickling"},
     "call_queue.pyx": {"dsm_native._values.arrays.shared_views"},
-    "reducers.py": {"dsm_native._values.arrays.shared_views"},
-    "worker.py": {"dsm_native._values.arrays.shared_views"},
+    "_reducers.py": {"dsm_native._values.arrays.shared_views"},
+    "_worker.py": {"dsm_native._values.arrays.shared_views"},
     "entries.pyx": {"dsm_native._values.arrays.sent_copies"},
     "messages.pyx": {"dsm_native._values.arrays.sent_copies"},
     "record_objects.pxi": {"dsm_native._values.arrays.sent_copies"},
@@ -227,7 +227,7 @@ def test_public_folder_imports_only_its_own_layers(folder):
 
 def is_within_own_layers(module, other):
     folder = package_of(module)
-    if folder not in PUBLIC_MAY_IMPORT or module == "dsm_native.mp.manager":  # it needs a cluster
+    if folder not in PUBLIC_MAY_IMPORT or module == "dsm_native.mp._manager":  # it needs a cluster
         return True
     allowed = (folder, "exceptions", "_native", *PUBLIC_MAY_IMPORT[folder])
     return f"{other}.".startswith(tuple(f"dsm_native.{name}." for name in allowed))

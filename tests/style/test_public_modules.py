@@ -28,6 +28,11 @@ def test_pages_and_examples_use_only_public_modules(path):
     assert set(used) <= {*list_public(dsm.__doc__), *dsm.__all__, *exported}
 
 
+@pytest.mark.parametrize(("folder", "public"), [("mp", {"context", "pool", "queues"})])
+def test_internal_modules_of_a_public_folder_have_an_underscore(folder, public):
+    assert {path.stem for path in found(f"dsm_native/{folder}/[!_]*.py")} == public
+
+
 def test_every_name_on_the_api_page_is_imported_from_a_public_module():
     # These two mirror submodules of multiprocessing and prometheus_client.
     public = {"", "mp.pool", "prometheus.multiprocess", *list_public(dsm.__doc__)}
@@ -42,7 +47,7 @@ def test_every_name_on_the_api_page_is_imported_from_a_public_module():
 @pytest.mark.parametrize(
     ("module", "name", "home"),
     [
-        ("mp", "PoolReport", "mp.report"),
+        ("mp", "PoolReport", "mp._report"),
         ("testing", "MembershipNode", "_native.testing.detector"),
     ],
 )

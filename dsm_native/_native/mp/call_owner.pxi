@@ -46,7 +46,7 @@ cdef class OwnerEnd:
         workers: The number of workers.
         slots: The most calls that are sent and unfinished.
         result_spools: One spool for each worker.
-        errors: Converts failures to the exceptions that the caller gets (mp/errors.py).
+        errors: Converts failures to the exceptions that the caller gets (mp/_errors.py).
         retries: How often a call is repeated after it has lost its worker.
         dump_refused: Replaces `dump_call` if pickle finds no name for an object.
         has_greenlets: Whether the threads are greenlets, so that only the collector receives.

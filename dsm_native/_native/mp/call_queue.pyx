@@ -138,7 +138,7 @@ cdef enum:
     MODE_MAP      # [function(item) for item in args]
     MODE_STARMAP  # [function(*item) for item in args]
     MODE_FAIL     # the outcome is the exception `args`
-    MODE_PARCEL   # function(args, buffers of the message) loads the call (mp/parcels.py)
+    MODE_PARCEL   # function(args, buffers of the message) loads the call (mp/_parcels.py)
 
 cdef enum:
     IN_SPOOL = 1  # the codec of a record whose payload is a Span

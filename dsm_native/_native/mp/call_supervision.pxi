@@ -1,4 +1,4 @@
-# The call that each worker has taken, as the pool's watcher sees it (mp/supervisor.py).
+# The call that each worker has taken, as the pool's watcher sees it (mp/_supervisor.py).
 #
 # After a worker's death, the watcher takes its early outcomes, decides on a retry, and reports the
 # call as lost. The intake then repeats the call or fails it.

@@ -16,7 +16,7 @@ cdef class WorkerEnd(QueueEnd):
         descriptor: The file of the owner's end, which also got `workers` and `slots`.
         worker: The index of this worker.
         result_spool: Its spool.
-        errors: Converts failures to the exceptions that the caller gets (mp/errors.py).
+        errors: Converts failures to the exceptions that the caller gets (mp/_errors.py).
         wrap: Wraps the function of each call, or is None.
         borrows: Whether a call may use its large arguments in place. It then cannot run again.
     """

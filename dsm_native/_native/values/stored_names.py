@@ -1,8 +1,8 @@
 """Reads stored pickles that name this package's classes and functions as earlier releases did.
 
 Every reader of a pickle that outlives its release goes through `loads` or `Unpickler`. The tables
-serve the releases up to 0.8.0, and need no new entries: later pickles name `_stored.py`, or a
-public class, which is also found by its name in the package root.
+serve the releases up to 0.8.0. Later pickles name `_stored.py` or a public class, which needs an
+entry only if the package root does not export it.
 """
 
 from __future__ import annotations
@@ -46,6 +46,9 @@ MOVED = {
     "cluster": "_cluster",
     "pools": "_cluster.pools",
     "managed": "_managers",
+    "mp.executor": "mp._executor",
+    "mp.manager": "mp._manager",
+    "mp.report": "mp._report",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dsm_native.mp.supervisor import Supervisor
+from dsm_native.mp._supervisor import Supervisor
 
 if TYPE_CHECKING:
-    from dsm_native.mp.report import PoolReport
+    from dsm_native.mp._report import PoolReport
 
 
 class Diagnosis:

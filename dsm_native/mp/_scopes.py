@@ -22,8 +22,8 @@ from dsm_native._native import steady_time as time
 from dsm_native._tasks.shipping.mapped import may_be_own_memory
 from dsm_native._tasks.shipping.namespaces import ORIGIN, Namespaces
 from dsm_native._tasks.shipping.sharing import list_within
-from dsm_native.mp.initializers import initialized, name_module
-from dsm_native.mp.script import MAIN
+from dsm_native.mp._initializers import initialized, name_module
+from dsm_native.mp._script import MAIN
 
 SCOPES_MAX = 4
 OLDER_BYTES_MAX = 64 << 20  # of the pickles of all scopes, unless only one is left

@@ -20,7 +20,7 @@ from dsm_native._native.forks import call_in_child
 from dsm_native._native.huge_pages import SharedMapping
 from dsm_native._native.mp.spool import open_memory_file
 from dsm_native._native.weak_set import WeakSet
-from dsm_native.mp.descriptors import Descriptor
+from dsm_native.mp._descriptors import Descriptor
 
 FILES_MAX = 32
 FILE_BYTES_MIN = 32 << 10  # a smaller piece is copied faster than it is opened

@@ -11,11 +11,11 @@ from dsm_native._base.threads import sleep
 from dsm_native._base.workers.stacks import ANSWER_SECONDS, format_stack
 from dsm_native._native import steady_time as time
 from dsm_native._native.mp.call_queue import OwnerEnd, WorkerGauge
-from dsm_native.mp.arguments import format_arguments
+from dsm_native.mp._arguments import format_arguments
 
 # The outer frames are the pool's, or those of the parent that forked the worker.
 OUTER_FILES = [
-    os.path.join(os.path.dirname(__file__), f"{x}.py") for x in ("worker", "initializers")
+    os.path.join(os.path.dirname(__file__), f"{x}.py") for x in ("_worker", "_initializers")
 ]
 
 

@@ -32,14 +32,14 @@ from dsm_native._native.ctrl_c import note_submission, note_wait, was_interrupte
 from dsm_native._native.mp.call_queue import CALL, STARMAP, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
-from dsm_native.mp.deaths import RETRY_ADVICE, Death
-from dsm_native.mp.diagnosis import Diagnosis
-from dsm_native.mp.errors import PoolErrors
-from dsm_native.mp.packing import Packer
-from dsm_native.mp.private_members import declare_absent
-from dsm_native.mp.supervisor import Place, Supervisor
-from dsm_native.mp.worker import Program
-from dsm_native.mp.worker_threads import WorkerThreads
+from dsm_native.mp._deaths import RETRY_ADVICE, Death
+from dsm_native.mp._diagnosis import Diagnosis
+from dsm_native.mp._errors import PoolErrors
+from dsm_native.mp._packing import Packer
+from dsm_native.mp._private_members import declare_absent
+from dsm_native.mp._supervisor import Place, Supervisor
+from dsm_native.mp._worker import Program
+from dsm_native.mp._worker_threads import WorkerThreads
 
 if TYPE_CHECKING:
     from typing import TypeVar

@@ -16,8 +16,8 @@ from dsm_native._base.standard_streams import dropping_unwritable_output
 from dsm_native._base.workers.stacks import describe_final_stack
 from dsm_native._native import steady_time as time
 from dsm_native._native.mp.call_queue import WorkerGauge
-from dsm_native.mp.stacks import OUTER_FILES, describe_activity, describe_items
-from dsm_native.mp.worker import Program
+from dsm_native.mp._stacks import OUTER_FILES, describe_activity, describe_items
+from dsm_native.mp._worker import Program
 
 WARNINGS_MAX = 10  # in one period
 PERIOD_SECONDS = 10.0

@@ -21,9 +21,9 @@ from dsm_native._native import upstream
 from dsm_native._native.mp.call_queue import WorkerEnd
 from dsm_native._native.mp.spool import Spool
 from dsm_native._native.values.generators import generator_reducers, reduce_global_generator
-from dsm_native.mp.descriptors import Descriptor
-from dsm_native.mp.errors import PoolErrors
-from dsm_native.mp.worker_threads import WorkerThreads
+from dsm_native.mp._descriptors import Descriptor
+from dsm_native.mp._errors import PoolErrors
+from dsm_native.mp._worker_threads import WorkerThreads
 
 
 class Program:

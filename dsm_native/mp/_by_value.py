@@ -2,7 +2,7 @@
 
 Only the definitions that the workers lack go by value. All other objects keep the meaning that
 `multiprocessing` gives them, so this pickler writes nothing itself, and only provides reductions.
-`scopes.py` has the worker's side.
+`_scopes.py` has the worker's side.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
 from dsm_native._tasks.shipping.namespaces import globals_assigned_by, globals_of
 from dsm_native._tasks.shipping.sharing import has_identity, is_mutable, list_captured
 from dsm_native.exceptions import UsageError
-from dsm_native.mp import scopes
-from dsm_native.mp.initializers import list_reached, name_module
-from dsm_native.mp.script import CachedFunction, WorkerScript
+from dsm_native.mp import _scopes as scopes
+from dsm_native.mp._initializers import list_reached, name_module
+from dsm_native.mp._script import CachedFunction, WorkerScript
 
 if TYPE_CHECKING:
     Key = tuple[str, str]  # a module and one of its globals

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from dsm_native._base.printable import format_size
 from dsm_native._native.mp.call_queue import OwnerEnd, WorkerGauge
-from dsm_native.mp.stacks import describe_call
+from dsm_native.mp._stacks import describe_call
 
 _BAR_COLUMNS = 24
 _BAR_SYMBOLS = {"starting": "+", "running": "#", "moving": "=", "waiting": "."}

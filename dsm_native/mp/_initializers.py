@@ -15,7 +15,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from dsm_native._native.mp.call_queue import is_definition
-from dsm_native.mp.script import MAIN, list_names, reach_functions
+from dsm_native.mp._script import MAIN, list_names, reach_functions
 
 PARTS_MAX = 2000  # of a global that are compared to find a change in place
 _CONTAINERS: tuple[Any, ...] = dict, list, tuple, set, frozenset, deque

@@ -30,7 +30,7 @@ from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.sync import locks
 from dsm_native._tasks.nodes.launch import lacks_interpreter
 from dsm_native.exceptions import ClosedError, SystemCallError
-from dsm_native.mp.private_members import declare_absent
+from dsm_native.mp._private_members import declare_absent
 
 # The method names are those of `multiprocessing`, and the base class has the docstrings.
 # ruff: noqa: N802, D102

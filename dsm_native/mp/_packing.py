@@ -18,13 +18,13 @@ from dsm_native._base.threads import importing
 from dsm_native._native.mp.call_queue import Sighting, find_repeated, list_unchecked
 from dsm_native._native.values.messages import is_customized
 from dsm_native.exceptions import UsageError
-from dsm_native.mp.script import WorkerScript
+from dsm_native.mp._script import WorkerScript
 
 if TYPE_CHECKING:
-    from dsm_native.mp.by_value import Bindings
-    from dsm_native.mp.parcels import Parcel
-    from dsm_native.mp.pieces import PieceStore
-    from dsm_native.mp.reducers import Reducer
+    from dsm_native.mp._by_value import Bindings
+    from dsm_native.mp._parcels import Parcel
+    from dsm_native.mp._pieces import PieceStore
+    from dsm_native.mp._reducers import Reducer
 
 COMMON_SHARE = 3  # each chunk unpickles a parcel, so its objects must be in this part of the items
 ARRAY_SHARE = 16  # likewise for a large array, which costs no time unless it is read
@@ -67,7 +67,7 @@ class Packer:
         """Return the callable that each worker must run in place of the initializer."""
         if self._initializer is None:
             return None
-        from dsm_native.mp.initializers import Initializer
+        from dsm_native.mp._initializers import Initializer
 
         return Initializer(self._initializer, self._reduce_initializer)
 
@@ -75,7 +75,8 @@ class Packer:
         unchecked = list_unchecked(self.script.named, function) or ()
         if is_customized() or not any(map(self.script.lacks, unchecked)):
             return None
-        from dsm_native.mp import parcels, reducers
+        from dsm_native.mp import _parcels as parcels
+        from dsm_native.mp import _reducers as reducers
 
         reduction, self._held = parcels.dump_initializer(function, reducers.Reducer(self.script))
         return reduction
@@ -192,7 +193,7 @@ class Packer:
 
     def _create_reducer(self) -> Reducer:
         with importing:
-            from dsm_native.mp.reducers import Reducer
+            from dsm_native.mp._reducers import Reducer
 
         return Reducer(self.script, self._initializer)
 
@@ -200,8 +201,8 @@ class Packer:
         self, function: Any, repeated: list[Any], inputs: Any = (), reducer: Any = None
     ) -> Parcel:
         with importing:
-            from dsm_native.mp.parcels import Parcel
-            from dsm_native.mp.pieces import PieceStore
+            from dsm_native.mp._parcels import Parcel
+            from dsm_native.mp._pieces import PieceStore
 
         self._files = self._files or PieceStore()
         return Parcel(function, repeated, reducer or self._create_reducer(), inputs)
@@ -258,7 +259,7 @@ def _is_cheap(parcel: Parcel) -> bool:
 def _classify_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> int:
     with importing:
         from dsm_native._tasks.shipping.sharing import is_mutable
-        from dsm_native.mp.parcels import Parcel
+        from dsm_native.mp._parcels import Parcel
 
     if isinstance(packed, Parcel):
         is_slow = packed.stream_bytes > SMALL_STREAM_BYTES or packed.is_single_use

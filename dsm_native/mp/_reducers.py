@@ -24,10 +24,10 @@ from dsm_native._native import upstream
 from dsm_native._native.mp.call_queue import dump_call, is_definition, list_definitions
 from dsm_native._native.values.messages import dump_part
 from dsm_native._tasks.shipping.sharing import has_identity
-from dsm_native.mp.script import WorkerScript
+from dsm_native.mp._script import WorkerScript
 
 if TYPE_CHECKING:
-    from dsm_native.mp.by_value import PoolPickler, Submission
+    from dsm_native.mp._by_value import PoolPickler, Submission
 
 BUFFER_BYTES_MIN = 16 << 10  # a shorter buffer stays in its stream
 VARIABLE_BYTES_MIN = 16 << 10  # a smaller variable gets no part of its own
@@ -79,7 +79,8 @@ class Reducer:
         """Return the pickler of definitions."""
         if self.pickler is None:
             with importing:
-                from dsm_native.mp import by_value, scopes
+                from dsm_native.mp import _by_value as by_value
+                from dsm_native.mp import _scopes as scopes
 
             if not self._shared:
                 self._shared.append(by_value.Submission(self._script, self._initializer))

@@ -1,8 +1,8 @@
 """Parcels: a callable, and the objects that the items repeat, pickled once for many calls.
 
 Each call unpickles its own copy. The globals and cached functions of a callable by value are in a
-second pickle, which a worker retains until they change (scopes.py). Two pickles share no object, so
-a parcel has only one if those globals have a mutable object in common with the callable or the
+second pickle, which a worker retains until they change (_scopes.py). Two pickles share no object,
+so a parcel has only one if those globals have a mutable object in common with the callable or the
 items. The worker then retains only the caches.
 
 An object that is in both the callable and an item stays one, as in the standard pool. The items'
@@ -35,9 +35,9 @@ from dsm_native._native.mp.call_queue import (
 )
 from dsm_native._native.values.messages import load_parts
 from dsm_native._tasks.shipping.sharing import is_mutable, list_captured, list_within
-from dsm_native.mp.initializers import Initializer
-from dsm_native.mp.pieces import Piece, PieceStore, read_file
-from dsm_native.mp.reducers import (
+from dsm_native.mp._initializers import Initializer
+from dsm_native.mp._pieces import Piece, PieceStore, read_file
+from dsm_native.mp._reducers import (
     OWN,
     RETAINED,
     Part,
@@ -49,7 +49,7 @@ from dsm_native.mp.reducers import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from dsm_native.mp.scopes import Receipt
+    from dsm_native.mp._scopes import Receipt
 
 LARGE_BYTES = 128 << 10  # a smaller parcel is copied into each call
 HEAD_STREAM_BYTES = 4 << 10  # a shorter stream is in the head of each call
@@ -368,7 +368,7 @@ def _read_parts(parts: list[Any], copied: Iterator[Any]) -> tuple[list[Any], lis
 
 @cache
 def _import_scopes() -> Any:
-    from dsm_native.mp import scopes
+    from dsm_native.mp import _scopes as scopes
 
     return scopes
 

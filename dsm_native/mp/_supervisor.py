@@ -23,16 +23,16 @@ from dsm_native._base.workers.stacks import ANSWER_SECONDS
 from dsm_native._native import steady_time as time
 from dsm_native._native.mp.call_queue import SPOOL_BYTES, OwnerEnd, WorkerGauge
 from dsm_native._native.mp.spool import Spool, open_memory_file
-from dsm_native.mp.deaths import Death, DeathLog
-from dsm_native.mp.descriptors import Descriptor
-from dsm_native.mp.packing import Packer
-from dsm_native.mp.sleep_clock import SleepClock
-from dsm_native.mp.stacks import collect_stacks
-from dsm_native.mp.worker import Program
+from dsm_native.mp._deaths import Death, DeathLog
+from dsm_native.mp._descriptors import Descriptor
+from dsm_native.mp._packing import Packer
+from dsm_native.mp._sleep_clock import SleepClock
+from dsm_native.mp._stacks import collect_stacks
+from dsm_native.mp._worker import Program
 
 if TYPE_CHECKING:
     from dsm_native._base.workers.restart import Restarts
-    from dsm_native.mp.report import PoolReport
+    from dsm_native.mp._report import PoolReport
 
 RESULT_FILES_MAX = 8  # more workers share files, at the cost of taking turns to write
 POLL_SECONDS = 0.5  # a worker's own child can keep its sentinel open
@@ -163,7 +163,7 @@ class Supervisor:
     def measure(self) -> PoolReport:
         """Return the measurements so far."""
         with importing:
-            from dsm_native.mp.report import measure_pool  # dataclasses are slow to import
+            from dsm_native.mp._report import measure_pool  # dataclasses are slow to import
 
         self.queue.check_process()
         self._record_cpu_times()
