@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from dsm_native.scale.executor import HostsExecutor
-from dsm_native.scale.pool import HostsPool
+from dsm_native.scale._executor import HostsExecutor
+from dsm_native.scale._pool import HostsPool
 
 __all__ = ["HostsExecutor", "HostsPool"]

@@ -162,6 +162,8 @@ for name in sys.argv[1:]:
     [
         "mp.executor:ProcessPoolExecutor",
         "mp.report:PoolReport",
+        "scale.executor:HostsExecutor",
+        "scale.pool:HostsPool",
     ],
 )
 def test_public_class_of_a_subpackage_is_found_under_its_former_module(path):

@@ -20,7 +20,8 @@ from processes import TIMEOUT_S, environment, eventually, started
 import dsm_native as dsm
 from dsm_native._tasks.scheduling.broadcasts import LocalValue
 from dsm_native._tasks.shipping.pickling import pickled
-from dsm_native.scale import HostsExecutor, parcels
+from dsm_native.scale import HostsExecutor
+from dsm_native.scale import _parcels as parcels
 
 LENGTH = 100_000
 
@@ -162,7 +163,7 @@ def test_plain_pickle_of_a_local_broadcast_contains_the_value():
 
 COLLECTED_PARCELS = """
 import gc, queue, sys, time, types
-from dsm_native.scale.parcels import Parcel
+from dsm_native.scale._parcels import Parcel
 deleted = queue.Queue()
 board = types.SimpleNamespace(delete=deleted.put)
 engine = types.SimpleNamespace(client=None, board=board, publish=lambda *_: None)

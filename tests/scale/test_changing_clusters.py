@@ -15,8 +15,9 @@ from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native._store import attached
-from dsm_native.scale import HostsExecutor, HostsPool, dask_attempts
-from dsm_native.scale.pool_code import identify_function
+from dsm_native.scale import HostsExecutor, HostsPool
+from dsm_native.scale import _dask_attempts as dask_attempts
+from dsm_native.scale._pool_code import identify_function
 
 distributed = pytest.importorskip("distributed")
 

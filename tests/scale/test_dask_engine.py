@@ -6,7 +6,8 @@ import pytest
 from processes import TIMEOUT_S, eventually
 
 from dsm_native import UsageError
-from dsm_native.scale import HostsExecutor, session
+from dsm_native.scale import HostsExecutor
+from dsm_native.scale import _session as session
 
 
 def test_finished_calls_leave_the_scheduler_while_the_program_has_their_futures(hosts):

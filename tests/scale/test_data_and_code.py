@@ -18,7 +18,7 @@ from test_broadcast import await_freeing, find_file
 import dsm_native as dsm
 from dsm_native._tasks.shipping.packing import cut_pieces, pack
 from dsm_native.scale import HostsExecutor, HostsPool
-from dsm_native.scale.code_changes import follow_code_changes
+from dsm_native.scale._code_changes import follow_code_changes
 
 create_executor = partial(HostsExecutor, linger=0, nodes=2)
 

@@ -22,8 +22,8 @@ from processes import TIMEOUT_S, eventually, run
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor
-from dsm_native.scale.dask_attempts import install_attempts
-from dsm_native.scale.host_batches import BatchReply
+from dsm_native.scale._dask_attempts import install_attempts
+from dsm_native.scale._host_batches import BatchReply
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def finish(batch, seconds=0.001):
 @pytest.fixture
 def idle(monkeypatch):
     engine = Idle()
-    monkeypatch.setattr("dsm_native.scale.executor.engine_of", lambda _: engine)
+    monkeypatch.setattr("dsm_native.scale._executor.engine_of", lambda _: engine)
     return engine
 
 
@@ -184,7 +184,7 @@ def test_blocked_call_holds_up_no_other_call_of_its_batch(pool, tmp_path, caplog
             eventually((tmp_path / "go on").exists, "the test goes on", timeout_s=60)
         return bytes(100_000 if number == 149 else 1)
 
-    monkeypatch.setattr("dsm_native.scale.call_queue.CALLS_S", 1000)  # on a busy machine too
+    monkeypatch.setattr("dsm_native.scale._call_queue.CALLS_S", 1000)  # on a busy machine too
     pool.submit(int).result()
     sent = [pool.submit(work, number) for number in range(200)]
     blocked = sent.pop(150)
@@ -581,7 +581,7 @@ def test_lost_batch_repeats_only_its_unreported_calls(pool, hosts, tmp_path, mon
         return number
 
     hosts.wait_for_all()
-    monkeypatch.setattr("dsm_native.scale.call_queue.CALLS_S", 1000)
+    monkeypatch.setattr("dsm_native.scale._call_queue.CALLS_S", 1000)
     with pool.executor(retries=1) as again:
         sent = [again.submit(work, number) for number in range(100)]
         assert not futures.wait(sent[:90] + sent[91:], 60).not_done

@@ -26,9 +26,9 @@ from processes import TIMEOUT_S, eventually
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native.scale import HostsPool
-from dsm_native.scale.batch_sizes import BatchSizes, Capacity
-from dsm_native.scale.host_batches import BatchReply
-from dsm_native.scale.messages import Batch
+from dsm_native.scale._batch_sizes import BatchSizes, Capacity
+from dsm_native.scale._host_batches import BatchReply
+from dsm_native.scale._messages import Batch
 
 
 @pytest.fixture(scope="module")
@@ -169,7 +169,7 @@ def test_map_sends_a_large_constant_once_per_chunk(pool):
 
 def test_each_call_sees_the_etcd_revision_of_its_submitter(pool, monkeypatch):
     seen = {}
-    monkeypatch.setattr("dsm_native.scale.session.observed_revisions", lambda: [*seen.items()])
+    monkeypatch.setattr("dsm_native.scale._session.observed_revisions", lambda: [*seen.items()])
 
     def read(item):
         from dsm_native._etcd.application import _received_revisions

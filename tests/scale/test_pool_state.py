@@ -24,7 +24,7 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor, HostsPool
-from dsm_native.scale.value_store import RECENT_MAX
+from dsm_native.scale._value_store import RECENT_MAX
 
 SCRIPT = """
 import abc, dataclasses, enum, functools, logging, os, typing, weakref
@@ -247,7 +247,7 @@ def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, scr
 @pytest.mark.parametrize("end", ["terminate", "del"])
 def test_loop_of_pools_leaves_no_state_of_earlier_ones(pool, create_pool, script, end):
     def list_states():
-        return set(sys.modules["dsm_native.scale.pool_state"]._states)
+        return set(sys.modules["dsm_native.scale._pool_state"]._states)
 
     token, keys = pool.apply(script.predict), []
     for _ in range(12):
@@ -269,7 +269,7 @@ def test_forked_child_that_drops_a_pool_leaves_its_state_alone(hosts):
     program = f"""
 import gc, os, distributed
 from dsm_native.scale import HostsPool
-from dsm_native.scale.value_store import RECENT_MAX
+from dsm_native.scale._value_store import RECENT_MAX
 def create():
     client = distributed.Client({hosts.client.scheduler.address!r}, set_as_default=False)
     return HostsPool(client, cluster={hosts.names[0]!r}, nodes=1, linger=0)
@@ -308,7 +308,7 @@ def test_loop_of_pools_retains_few_of_their_models(create_pool):
 
 def test_function_that_an_initializer_installs_outlasts_the_pool(pool, create_pool, script):
     def count_states():
-        return len(sys.modules["dsm_native.scale.pool_state"]._states)
+        return len(sys.modules["dsm_native.scale._pool_state"]._states)
 
     with create_pool(script.add_filter) as earlier:
         earlier.apply(int)
@@ -354,7 +354,7 @@ def test_classes_that_a_loop_defines_are_not_retained(pool):
         return type("Task", (), {"number": number, "__call__": lambda self: self.number})()
 
     def count_retained():
-        return len([*sys.modules["dsm_native.scale.pool_state"]._states.values()][-1]._values)
+        return len([*sys.modules["dsm_native.scale._pool_state"]._states.values()][-1]._values)
 
     first = create_task(-1)
     for _ in range(2):

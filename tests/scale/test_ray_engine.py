@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from dsm_native.scale.engines import RayEngine
+from dsm_native.scale._engines import RayEngine
 
 LOSSES = ("WorkerCrashedError", "NodeDiedError", "OutOfMemoryError", "ObjectLostError")
 

@@ -16,7 +16,7 @@ from test_broadcast import locate
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor
-from dsm_native.scale.encoding import Needs
+from dsm_native.scale._encoding import Needs
 
 ROOT = Path(__file__).parents[2]
 # As `sitecustomize`, this pauses the example's `predict` until the test creates the file "open".

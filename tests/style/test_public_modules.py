@@ -28,7 +28,9 @@ def test_pages_and_examples_use_only_public_modules(path):
     assert set(used) <= {*list_public(dsm.__doc__), *dsm.__all__, *exported}
 
 
-@pytest.mark.parametrize(("folder", "public"), [("mp", {"context", "pool", "queues"})])
+@pytest.mark.parametrize(
+    ("folder", "public"), [("mp", {"context", "pool", "queues"}), ("scale", set())]
+)
 def test_internal_modules_of_a_public_folder_have_an_underscore(folder, public):
     assert {path.stem for path in found(f"dsm_native/{folder}/[!_]*.py")} == public
 

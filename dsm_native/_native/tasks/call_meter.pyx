@@ -1,4 +1,4 @@
-# Counts and times the calls of a function in a record that other processes read (scale/meters.py).
+# Counts and times the calls of a function in a record that other processes read (scale/_meters.py).
 #
 # One thread writes a record. If its process is killed during a call, `running_since` stays set.
 cimport cython

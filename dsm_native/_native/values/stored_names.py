@@ -49,6 +49,8 @@ MOVED = {
     "mp.executor": "mp._executor",
     "mp.manager": "mp._manager",
     "mp.report": "mp._report",
+    "scale.executor": "scale._executor",
+    "scale.pool": "scale._pool",
 }
 # The stored module and name, and today's name in `_stored.py`.
 RENAMED_FUNCTIONS = {

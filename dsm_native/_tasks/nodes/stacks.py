@@ -25,8 +25,8 @@ _OUTER_FILES = [
     for name in (
         "_cluster/worker/runner.py",
         "_tasks/scheduling/deputies.py",
-        "scale/batches.py",
-        "scale/messages.py",
+        "scale/_batches.py",
+        "scale/_messages.py",
     )
 ]
 

@@ -2,7 +2,7 @@
 
 The packed value is in an anonymous file, which the kernel frees with its last user. Nodes map it
 copy-on-write, so no task can change another node's view. On one machine, the file is that of an
-array of `zeros`, which each call keeps alive. scale/parcels.py fills such a file on other hosts.
+array of `zeros`, which each call keeps alive. scale/_parcels.py fills such a file on other hosts.
 """
 
 from __future__ import annotations

@@ -570,7 +570,7 @@ def test_adapters_refuse_a_cluster_of_another_layout(site):
 
 
 def test_the_default_linger_of_a_hosts_executor_does_not_replace_a_chosen_one(site):
-    from dsm_native.scale.host import open_host_cluster
+    from dsm_native.scale._host import open_host_cluster
 
     with dsm.open(site, linger=None) as cluster:
         open_host_cluster(site, {}).close()

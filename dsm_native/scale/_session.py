@@ -22,15 +22,15 @@ from dsm_native._store import attached
 from dsm_native._tasks.shipping.global_generators import note_initializer
 from dsm_native._tasks.shipping.pickling import pickle_for_host
 from dsm_native.exceptions import WorkerLostError
-from dsm_native.scale.diagnosis import Totals
-from dsm_native.scale.encoding import Needs
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.frozen_parcels import release_frozen
-from dsm_native.scale.host import run
-from dsm_native.scale.host_batches import BatchReply
-from dsm_native.scale.messages import Batch
-from dsm_native.scale.parcels import Parcel
-from dsm_native.scale.pool_code import PoolCode, Sent
+from dsm_native.scale._diagnosis import Totals
+from dsm_native.scale._encoding import Needs
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._frozen_parcels import release_frozen
+from dsm_native.scale._host import run
+from dsm_native.scale._host_batches import BatchReply
+from dsm_native.scale._messages import Batch
+from dsm_native.scale._parcels import Parcel
+from dsm_native.scale._pool_code import PoolCode, Sent
 
 CHECK_S = 2.0  # between two checks that the scheduler still has the session's key
 # The keys of this process's latest ended sessions. A forked child must not report its parent's.

@@ -20,8 +20,8 @@ from dsm_native._tasks.scheduling.outcomes import failure, failure_of
 from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
 from dsm_native._tasks.shipping.packing import Parts, pack, split_value, unpack
 from dsm_native._tasks.shipping.pickling import pickled
-from dsm_native.scale.boards import OpenBoard
-from dsm_native.scale.local_handles import (
+from dsm_native.scale._boards import OpenBoard
+from dsm_native.scale._local_handles import (
     MARK,
     LocalHandle,
     describe_handle,
@@ -44,7 +44,7 @@ class Retained(NamedTuple):
     """A value that a node unpickles once for a pool.
 
     Attributes:
-        stored: The pickle of the value and its classes (pool_code.py).
+        stored: The pickle of the value and its classes (_pool_code.py).
         slot: The name that its versions have in common.
         parcels: The keys of all parcels that it needs.
         copy_id: Distinguishes users that must not share an unpickled copy.
@@ -61,7 +61,7 @@ class Batch:
 
     settings: bytes  # the pickle of the cluster's name and options, `retries` and `task_timeout`
     session: bytes  # a random identifier
-    task: bytes  # the pickled `Task` of batches.py
+    task: bytes  # the pickled `Task` of _batches.py
     form: Any  # that of the task
     entries: Any  # their pickle, or its `Source`
     first: int  # the position of the first item in its map, or -1 for single calls

@@ -1,4 +1,4 @@
-"""Pickles the functions, classes and initializer of a session for its nodes (pool_state.py).
+"""Pickles the functions, classes and initializer of a session for its nodes (_pool_state.py).
 
 A callable with state is sent in two parts. A node retains the script's definitions with their
 globals, and unpickles the small rest for each chunk. A loop over `partial(step, weights)` therefore
@@ -19,12 +19,12 @@ from dsm_native._tasks.shipping.pickling import WRAPPER_REDUCERS, is_importable
 from dsm_native._tasks.shipping.sharing import has_identity, is_mutable
 from dsm_native._tasks.shipping.tables import Tables
 from dsm_native._tasks.shipping.unchanged import Memo
-from dsm_native.scale.batches import sent_classes
-from dsm_native.scale.encoding import Needs
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.messages import Retained, Stored
-from dsm_native.scale.meters import name_function
-from dsm_native.scale.value_store import ValueStore
+from dsm_native.scale._batches import sent_classes
+from dsm_native.scale._encoding import Needs
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._messages import Retained, Stored
+from dsm_native.scale._meters import name_function
+from dsm_native.scale._value_store import ValueStore
 
 _DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _PLAIN = frozenset((int, float, str, bytes, bool, type(None), tuple, frozenset))

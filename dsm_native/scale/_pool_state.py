@@ -32,9 +32,9 @@ from dsm_native._tasks.shipping.namespaces import Namespaces
 from dsm_native._tasks.shipping.script import MainModule
 from dsm_native._tasks.shipping.sharing import forget_types
 from dsm_native.exceptions import KeyNotFoundError
-from dsm_native.scale.boards import Board
-from dsm_native.scale.messages import Retained
-from dsm_native.scale.parcels import is_loaded, load_stored
+from dsm_native.scale._boards import Board
+from dsm_native.scale._messages import Retained
+from dsm_native.scale._parcels import is_loaded, load_stored
 
 VALUES_MAX = 64  # functions and class tables that a node retains for a pool
 VERSIONS_MAX = 4  # of those, for one function. The calls of each may have loaded a model.

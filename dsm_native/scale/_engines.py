@@ -18,16 +18,16 @@ from typing import Any, Protocol
 
 from dsm_native._base.log import warn
 from dsm_native.exceptions import UsageError
-from dsm_native.scale.boards import (
+from dsm_native.scale._boards import (
     Board,
     DaskBoard,
     OpenBoard,
     RayBoard,
     install_board,
 )
-from dsm_native.scale.dask_attempts import install_attempts, run_attempt, withdraw_run
-from dsm_native.scale.dask_backlog import Backlog
-from dsm_native.scale.sources import DaskSource, Pieces, RaySource
+from dsm_native.scale._dask_attempts import install_attempts, run_attempt, withdraw_run
+from dsm_native.scale._dask_backlog import Backlog
+from dsm_native.scale._sources import DaskSource, Pieces, RaySource
 
 RAY_DIRECT_BYTES_MAX = 1 << 26  # a second copy of this size costs less than one more Ray worker
 # Dask logs the last 1,000 messages of each connection with their tasks, but not those of a parcel.

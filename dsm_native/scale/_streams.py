@@ -32,9 +32,9 @@ from dsm_native._base.notes import note_input_thread, note_item, wrap_stop_itera
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native.exceptions import WorkerLostError
-from dsm_native.scale.batch_sender import BatchSender
-from dsm_native.scale.batch_sizes import ENTRIES_MAX, BatchSizes, Capacity, Demand, Host
-from dsm_native.scale.batches import (
+from dsm_native.scale._batch_sender import BatchSender
+from dsm_native.scale._batch_sizes import ENTRIES_MAX, BatchSizes, Capacity, Demand, Host
+from dsm_native.scale._batches import (
     BATCH_BYTES,
     BATCH_S,
     SINGLE,
@@ -44,8 +44,8 @@ from dsm_native.scale.batches import (
     count_chunks,
     decode_runs,
 )
-from dsm_native.scale.host_batches import BatchReply
-from dsm_native.scale.messages import NUMBERS
+from dsm_native.scale._host_batches import BatchReply
+from dsm_native.scale._messages import NUMBERS
 
 TICK_S = 0.01  # between two checks of an incomplete batch
 FILL_S = 0.2  # after which an incomplete batch is sent

@@ -39,10 +39,10 @@ from dsm_native._tasks.scheduling.broadcasts import map_file, retain_value
 from dsm_native._tasks.shipping.packing import Parts, cut_pieces, unpack
 from dsm_native._values.arrays.memory_files import create_memfd
 from dsm_native.exceptions import UsageError
-from dsm_native.scale.boards import Board
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.messages import Stored
-from dsm_native.scale.sources import PIECE_BYTES, Pieces, Source
+from dsm_native.scale._boards import Board
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._messages import Stored
+from dsm_native.scale._sources import PIECE_BYTES, Pieces, Source
 
 FILE_PREFIX = "dsm-parcel-"
 CHECK_S = 1.0  # between two checks that the scheduler still has a parcel

@@ -25,12 +25,12 @@ from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
 from dsm_native._tasks.scheduling.maps import rows_of
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
-from dsm_native.scale.batch_sender import BatchSender
-from dsm_native.scale.batch_sizes import CHUNKS_PER_SLOT, ENTRIES_MAX, Capacity
-from dsm_native.scale.batches import SINGLE, TIMED, Failure
-from dsm_native.scale.pool_code import identify_function
-from dsm_native.scale.session import Session
-from dsm_native.scale.streams import Advance, Stream
+from dsm_native.scale._batch_sender import BatchSender
+from dsm_native.scale._batch_sizes import CHUNKS_PER_SLOT, ENTRIES_MAX, Capacity
+from dsm_native.scale._batches import SINGLE, TIMED, Failure
+from dsm_native.scale._pool_code import identify_function
+from dsm_native.scale._session import Session
+from dsm_native.scale._streams import Advance, Stream
 
 CHUNKSIZE_MAX = 1000  # of the default, in which `buffersize` counts
 

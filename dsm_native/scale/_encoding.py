@@ -14,10 +14,10 @@ from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
 from dsm_native._tasks.shipping.packing import Parts, split_value
 from dsm_native._tasks.shipping.pickling import pickle_for_host, pickled
 from dsm_native.exceptions import UsageError
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.frozen_parcels import reduce_frozen
-from dsm_native.scale.local_handles import LocalHandle, describe_handle
-from dsm_native.scale.parcels import Parcel, load_shared
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._frozen_parcels import reduce_frozen
+from dsm_native.scale._local_handles import LocalHandle, describe_handle
+from dsm_native.scale._parcels import Parcel, load_shared
 
 INLINE_BYTES_MAX = 1 << 25  # of one entry. The engines copy a batch several times on its way.
 

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.validation import NODES_MAX, check_count
 from dsm_native._native import steady_time as time
-from dsm_native.scale.batches import BATCH_BYTES, BATCH_S
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.host_batches import OVERRUN_S, BatchReply
+from dsm_native.scale._batches import BATCH_BYTES, BATCH_S
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._host_batches import OVERRUN_S, BatchReply
 
 ENTRIES_MAX = 1 << 16
 CHUNKS_PER_SLOT = 4  # so that all slots finish at about the same time

@@ -8,7 +8,7 @@ outcome gives its encoding:
     bytes                       a small pickle. That of an entry refers to the map's class table.
     tuple                       any other entry: a value for `decode`, and its number of items.
                                 Or an outcome's class table and small pickle.
-    list                        one outcome of messages.py, after the place of the failed item in
+    list                        one outcome of _messages.py, after the place of the failed item in
                                 its chunk if that is known. For a node, the submitter's pickled etcd
                                 revisions and an entry.
     dict                        the outcomes of the calls of a `TIMED` chunk, under "calls"
@@ -38,10 +38,17 @@ from dsm_native._tasks.scheduling.item_types import check_for
 from dsm_native._tasks.scheduling.outcomes import failure
 from dsm_native._tasks.shipping.namespaces import Afresh
 from dsm_native._tasks.shipping.pickling import Extension, pickled
-from dsm_native.scale.messages import ATOMS, Retained, Stored, decode, decode_outcome, encode_result
-from dsm_native.scale.meters import Address, mark_chunk, open_record
-from dsm_native.scale.parcels import load_stored
-from dsm_native.scale.pool_state import Loaded, PoolState, use_state
+from dsm_native.scale._messages import (
+    ATOMS,
+    Retained,
+    Stored,
+    decode,
+    decode_outcome,
+    encode_result,
+)
+from dsm_native.scale._meters import Address, mark_chunk, open_record
+from dsm_native.scale._parcels import load_stored
+from dsm_native.scale._pool_state import Loaded, PoolState, use_state
 
 BATCH_S, BATCH_BYTES = 0.4, 1 << 21  # the aims for the duration, and for arguments and results
 CALLS_S = 0.05  # the aim for a batch of single calls, each of which the program may be waiting for

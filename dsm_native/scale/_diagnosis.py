@@ -1,4 +1,4 @@
-"""Builds the report and the stacks of a `HostsPool` from the readings of its hosts (meters.py)."""
+"""Builds the report and the stacks of a `HostsPool` from the readings of its hosts (_meters.py)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from dsm_native.mp._report import ChunkReport, PoolReport, WorkerReport
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.host_batches import BatchReply
-from dsm_native.scale.meters import Reading, decode_name, read_stacks
-from dsm_native.scale.parcels import Parcel
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._host_batches import BatchReply
+from dsm_native.scale._meters import Reading, decode_name, read_stacks
+from dsm_native.scale._parcels import Parcel
 
 HOSTS_ANSWER_S = 15.0  # Ray may have to start a worker
 

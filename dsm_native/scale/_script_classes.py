@@ -16,9 +16,9 @@ from typing import Any
 from dsm_native._etcd.application import is_pickle_allowed
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.shipping.pickling import MAIN
-from dsm_native.scale.encoding import Needs
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
+from dsm_native.scale._encoding import Needs
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._messages import PARCEL_BYTES_MIN, Deferred
 
 _oversized: WeakSet[type] = WeakSet()  # too slow to try for each call
 

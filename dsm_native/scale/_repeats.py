@@ -13,7 +13,7 @@ from typing import Any
 
 from dsm_native._native.frozen.frozen import View
 from dsm_native._tasks.shipping.sharing import is_copied_with_parts
-from dsm_native.scale.messages import PARCEL_BYTES_MIN
+from dsm_native.scale._messages import PARCEL_BYTES_MIN
 
 SAMPLE_ITEMS, SAMPLE_PARTS, SAMPLE_OBJECTS = 256, 64, 4096  # the parts are per object
 ITEM_BYTES = 1024  # copying fewer costs less than an item's other overhead

@@ -1,7 +1,7 @@
 """Prepares the host whose Dask or Ray worker has received a batch.
 
 Each worker opens the host's cluster once, and all workers of a host share it. The nodes' state for
-a pool or an executor has a lease (pool_state.py).
+a pool or an executor has a lease (_pool_state.py).
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from dsm_native._tasks.scheduling.executor import submitter_of
 from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.pickling import Pickled
 from dsm_native.exceptions import DSMError, UsageError
-from dsm_native.scale.batches import run_entries
-from dsm_native.scale.code_changes import follow_code_changes
-from dsm_native.scale.host_batches import BatchReply, run_batch
-from dsm_native.scale.local_handles import refuse_foreign
-from dsm_native.scale.messages import PARCEL_BYTES_MIN, Batch
-from dsm_native.scale.meters import Address, get_meter
-from dsm_native.scale.parcels import HostCopy, hold_parcel
-from dsm_native.scale.pool_state import hold_lease
-from dsm_native.scale.sources import Source
+from dsm_native.scale._batches import run_entries
+from dsm_native.scale._code_changes import follow_code_changes
+from dsm_native.scale._host_batches import BatchReply, run_batch
+from dsm_native.scale._local_handles import refuse_foreign
+from dsm_native.scale._messages import PARCEL_BYTES_MIN, Batch
+from dsm_native.scale._meters import Address, get_meter
+from dsm_native.scale._parcels import HostCopy, hold_parcel
+from dsm_native.scale._pool_state import hold_lease
+from dsm_native.scale._sources import Source
 
 HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name
 LINGER_S = 60  # an engine may stop all its workers between two batches

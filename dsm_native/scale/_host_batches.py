@@ -27,10 +27,10 @@ from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.packing import unpack
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.mp._stacks import describe_call
-from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, CALLS_S, LISTED, TIMED
-from dsm_native.scale.dask_attempts import POLL_S, get_attempt
-from dsm_native.scale.messages import NUMBERS, Batch, encode_failure
-from dsm_native.scale.meters import Meter
+from dsm_native.scale._batches import BATCH_BYTES, BATCH_S, CALLS_S, LISTED, TIMED
+from dsm_native.scale._dask_attempts import POLL_S, get_attempt
+from dsm_native.scale._messages import NUMBERS, Batch, encode_failure
+from dsm_native.scale._meters import Meter
 
 OVERRUN_S, OVERRUN_BYTES = 2 * BATCH_S, 4 * BATCH_BYTES
 CALLS_OVERRUN_S = 2 * CALLS_S
@@ -41,7 +41,7 @@ class BatchReply:
     """The outcomes of the entries that have run.
 
     Attributes:
-        outcomes: As batches.py encodes them.
+        outcomes: As _batches.py encodes them.
         notices: Those of retries, for the submitter's log.
         records: Those that the nodes have logged.
         running: In an interim reply, the places in spans without outcomes that may yet get one.

@@ -23,17 +23,17 @@ from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.exceptions import UsageError
 from dsm_native.mp._report import PoolReport
-from dsm_native.scale.batch_sender import BatchSender
-from dsm_native.scale.batch_sizes import CHUNKS_PER_SLOT, REFRESH_S, Capacity
-from dsm_native.scale.batches import LISTED, SINGLE, TIMED, Failure
-from dsm_native.scale.call_queue import CallQueue
-from dsm_native.scale.diagnosis import HOSTS_ANSWER_S, collect_stacks
-from dsm_native.scale.engines import engine_of
-from dsm_native.scale.host import describe_host
-from dsm_native.scale.pool_code import identify_function
-from dsm_native.scale.repeats import is_mostly_repeated
-from dsm_native.scale.session import Session
-from dsm_native.scale.streams import Advance, Stream, StreamIterator
+from dsm_native.scale._batch_sender import BatchSender
+from dsm_native.scale._batch_sizes import CHUNKS_PER_SLOT, REFRESH_S, Capacity
+from dsm_native.scale._batches import LISTED, SINGLE, TIMED, Failure
+from dsm_native.scale._call_queue import CallQueue
+from dsm_native.scale._diagnosis import HOSTS_ANSWER_S, collect_stacks
+from dsm_native.scale._engines import engine_of
+from dsm_native.scale._host import describe_host
+from dsm_native.scale._pool_code import identify_function
+from dsm_native.scale._repeats import is_mostly_repeated
+from dsm_native.scale._session import Session
+from dsm_native.scale._streams import Advance, Stream, StreamIterator
 
 
 class HostsPool(BasePool[StreamIterator]):

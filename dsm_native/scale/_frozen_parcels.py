@@ -15,9 +15,9 @@ from functools import partial
 from typing import Any
 
 from dsm_native._native.frozen.frozen import View, load_frozen, locate_view
-from dsm_native.scale.engines import Engine
-from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
-from dsm_native.scale.parcels import Parcel, load_shared, retain_with_parcel
+from dsm_native.scale._engines import Engine
+from dsm_native.scale._messages import PARCEL_BYTES_MIN, Deferred
+from dsm_native.scale._parcels import Parcel, load_shared, retain_with_parcel
 
 COPIED_BYTES_MAX = 1 << 20  # of a container in its first call. A parcel takes about as long.
 RETAINED_MIN, RETAINED_MAX, RETAINED_BYTES_MAX = 8, 64, 1 << 29

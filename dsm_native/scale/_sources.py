@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from dsm_native._tasks.shipping.packing import Parts
 from dsm_native.exceptions import UsageError
-from dsm_native.scale.boards import DaskBoard
+from dsm_native.scale._boards import DaskBoard
 
 PIECE_BYTES = 1 << 22  # a multiple of the size of a huge page
 RAY_INLINE_BYTES = 1 << 16  # Ray sends a result below 100 KiB within its reply

@@ -1,7 +1,7 @@
 """A `concurrent.futures.Executor` on the nodes of all hosts.
 
 It sends the batches of `HostsPool`, so the engine's overhead of some milliseconds is paid once for
-many calls. Single calls pass through call_queue.py, and maps through executor_maps.py.
+many calls. Single calls pass through _call_queue.py, and maps through _executor_maps.py.
 
 A normal exit waits for the calls, as it does for the tasks of a cluster (finishing.py).
 """
@@ -26,13 +26,13 @@ from dsm_native._tasks.scheduling.broadcasts import Broadcasts
 from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
 from dsm_native._tasks.shipping.pickling import is_importable
 from dsm_native.exceptions import UsageError
-from dsm_native.scale.batch_sizes import Capacity
-from dsm_native.scale.call_queue import CallQueue
-from dsm_native.scale.encoding import Needs
-from dsm_native.scale.engines import engine_of
-from dsm_native.scale.executor_maps import ExecutorMap
-from dsm_native.scale.session import Session
-from dsm_native.scale.streams import Stream
+from dsm_native.scale._batch_sizes import Capacity
+from dsm_native.scale._call_queue import CallQueue
+from dsm_native.scale._encoding import Needs
+from dsm_native.scale._engines import engine_of
+from dsm_native.scale._executor_maps import ExecutorMap
+from dsm_native.scale._session import Session
+from dsm_native.scale._streams import Stream
 
 Result = TypeVar("Result")
 

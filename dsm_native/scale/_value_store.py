@@ -14,10 +14,10 @@ from typing import Any
 
 from dsm_native._native.tasks.payload import checksum
 from dsm_native._tasks.shipping.packing import Parts
-from dsm_native.scale.encoding import INLINE_BYTES_MAX, Needs
-from dsm_native.scale.engines import DASK_INLINE_BYTES_MAX, Engine
-from dsm_native.scale.messages import Stored
-from dsm_native.scale.parcels import Parcel
+from dsm_native.scale._encoding import INLINE_BYTES_MAX, Needs
+from dsm_native.scale._engines import DASK_INLINE_BYTES_MAX, Engine
+from dsm_native.scale._messages import Stored
+from dsm_native.scale._parcels import Parcel
 
 PARCELS_MAX = 16  # of one value
 ALONE_BYTES_MIN = 1 << 23  # a larger part must not stay on the hosts for the sake of another

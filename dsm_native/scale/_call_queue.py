@@ -7,7 +7,7 @@ a batch with other calls of its function once those have proved quick. Each call
        ^----------'  if the host has not started it, or was lost and a retry is left
 
 A slow call must not hold up the others of its batch. Its host therefore posts interim replies
-(host_batches.py). The engine never repeats such a batch, because some of its calls may have
+(_host_batches.py). The engine never repeats such a batch, because some of its calls may have
 finished, moved or been cancelled by then.
 
 `_changed` guards the state, and no code of the program or the engine runs under it. `_sending` is
@@ -36,12 +36,12 @@ from dsm_native._native.ctrl_c import note_wait
 from dsm_native._tasks.shipping.functions import fingerprint
 from dsm_native._tasks.shipping.pickling import is_importable
 from dsm_native.exceptions import UsageError, WorkerLostError
-from dsm_native.scale.batch_sender import BatchSender
-from dsm_native.scale.batch_sizes import ENTRIES_MAX, Capacity, Demand
-from dsm_native.scale.batches import BATCH_BYTES, CALL, CALLS_S, Failure, decode_runs
-from dsm_native.scale.dask_attempts import POLL_S
-from dsm_native.scale.host_batches import CALLS_OVERRUN_S, BatchReply
-from dsm_native.scale.session import Session
+from dsm_native.scale._batch_sender import BatchSender
+from dsm_native.scale._batch_sizes import ENTRIES_MAX, Capacity, Demand
+from dsm_native.scale._batches import BATCH_BYTES, CALL, CALLS_S, Failure, decode_runs
+from dsm_native.scale._dask_attempts import POLL_S
+from dsm_native.scale._host_batches import CALLS_OVERRUN_S, BatchReply
+from dsm_native.scale._session import Session
 
 BATCHES_PER_SLOT = 2  # one runs while the other travels
 FUNCTIONS_MAX = 64  # whose senders are reused

@@ -14,16 +14,16 @@ from dsm_native._native.values.record_codec import dump_indexed
 from dsm_native._tasks.scheduling.item_types import check_for
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp._stacks import describe_call
-from dsm_native.scale.batches import CALL, SINGLE, TIMED, Form, Task
-from dsm_native.scale.encoding import Needs, list_future_types, refuse_futures
-from dsm_native.scale.engines import DASK_INLINE_BYTES_MAX, DaskEngine
-from dsm_native.scale.host_batches import BatchReply
-from dsm_native.scale.messages import Batch, Deferred, join_parts
-from dsm_native.scale.meters import name_function
-from dsm_native.scale.parcels import Parcel, load_stored
-from dsm_native.scale.pool_code import PoolCode, Sent, identify_function
-from dsm_native.scale.script_classes import add_script_classes
-from dsm_native.scale.session import Session
+from dsm_native.scale._batches import CALL, SINGLE, TIMED, Form, Task
+from dsm_native.scale._encoding import Needs, list_future_types, refuse_futures
+from dsm_native.scale._engines import DASK_INLINE_BYTES_MAX, DaskEngine
+from dsm_native.scale._host_batches import BatchReply
+from dsm_native.scale._messages import Batch, Deferred, join_parts
+from dsm_native.scale._meters import name_function
+from dsm_native.scale._parcels import Parcel, load_stored
+from dsm_native.scale._pool_code import PoolCode, Sent, identify_function
+from dsm_native.scale._script_classes import add_script_classes
+from dsm_native.scale._session import Session
 
 TABLE_MAX = 64  # definitions in a class table, which is pickled again for each new one
 _NO_CLASSES = list[Any]()

@@ -25,7 +25,7 @@ from typing import Any
 from dsm_native._base.per_process import declare_lock
 from dsm_native._native import steady_time as time
 from dsm_native.exceptions import WorkerLostError
-from dsm_native.scale.boards import SWEEP_S, call_scheduler
+from dsm_native.scale._boards import SWEEP_S, call_scheduler
 
 POLL_S = 0.1
 SILENCE_S = 5.0  # after which a retired worker counts as gone
