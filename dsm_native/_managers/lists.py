@@ -51,7 +51,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
     """
 
     _tree: Tree
-    _unpack: Callable[[Any], Any] | None = None  # for a subclass that stores values in another form
+    _decode: Callable[[Any], Any] | None = None  # for a subclass that stores values in another form
     _is_inline: Callable[[Any], bool] = staticmethod(_is_small)
     _load: Callable[[DirectRegion, int, Any], Any] = staticmethod(DirectRegion.get)
 
@@ -140,7 +140,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
                     entry = tail[position - size]
                 value = self._load(self._region, entry, MISSING) if _is_reference(entry) else entry
                 if value is not MISSING:
-                    return self._unpack(value) if self._unpack else value
+                    return self._decode(value) if self._decode else value
             except StaleSnapshotError:
                 pass
         elif isinstance(index, slice):
@@ -248,7 +248,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
                 value = self._load(self._region, entry, MISSING)
             if value is MISSING:
                 raise KeyNotFoundError(entry)
-            return self._unpack(value) if self._unpack else value
+            return self._decode(value) if self._decode else value
         finally:
             self._release(removed)
 

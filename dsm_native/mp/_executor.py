@@ -35,7 +35,7 @@ from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp._deaths import RETRY_ADVICE, Death
 from dsm_native.mp._diagnosis import Diagnosis
 from dsm_native.mp._errors import PoolErrors
-from dsm_native.mp._packing import Packer
+from dsm_native.mp._preparer import Preparer
 from dsm_native.mp._private_members import declare_absent
 from dsm_native.mp._supervisor import Place, Supervisor
 from dsm_native.mp._worker import Program
@@ -251,8 +251,8 @@ class Future(futures.Future[Any]):
 class _ChunkFunction:
     """Applies a function to a chunk. `submit` unwraps it, so that a timeout covers one item."""
 
-    def __init__(self, function: Callable[..., Any], packed: Any, is_bounded: bool) -> None:
-        self.function, self.packed, self.is_bounded = function, packed, is_bounded
+    def __init__(self, function: Callable[..., Any], prepared: Any, is_bounded: bool) -> None:
+        self.function, self.prepared, self.is_bounded = function, prepared, is_bounded
         self.next_item, self.cursor = 0, Cursor()
 
     def __reduce__(self) -> tuple[Any, ...]:  # a subclass may wrap it in its own `submit`
@@ -366,15 +366,15 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         self._max_workers = count = operator.index(max_workers)
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
         self._errors = _ExecutorErrors()
-        self._packer = Packer(context.get_start_method(allow_none=False), initializer)
-        initializer = self._packer.wrap_initializer()
+        self._preparer = Preparer(context.get_start_method(allow_none=False), initializer)
+        initializer = self._preparer.wrap_initializer()
         program = Program(
             self._errors, initializer, initargs, max_tasks_per_child, threads, **limits
         )
         self._defaults = program.defaults
         # A future that is sent cannot be canceled, so no more are sent than by the standard class.
         self._supervisor = _ExecutorSupervisor(
-            context.Process, program, self._packer, count, 2 * count + 1
+            context.Process, program, self._preparer, count, 2 * count + 1
         )
         self._growth_lock = threading.RLock()
         self._is_shut_down = False
@@ -445,10 +445,10 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
                 future._server = server
             if type(fn) is _ChunkFunction:
                 chunk, place = args[0], (fn.next_item, fn.is_bounded, fn.cursor)
-                job = FutureJob(future, STARMAP, fn.packed, chunk, None, *place)
+                job = FutureJob(future, STARMAP, fn.prepared, chunk, None, *place)
                 fn.next_item += len(chunk)
             else:
-                function = self._packer.pack_call(fn, args, kwargs)
+                function = self._preparer.prepare_call(fn, args, kwargs)
                 job = FutureJob(future, CALL, function, args, kwargs or None)
             if not supervisor.queue.submit(job):
                 self._check_open()
@@ -459,15 +459,15 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             calls = zip(*iterables, strict=False)
             chunks = iter(lambda: tuple(islice(calls, chunksize)), ())
             if not self._supervisor.places:
-                self._packer.script.record_start()  # the first chunk starts the workers
+                self._preparer.script.record_start()  # the first chunk starts the workers
             common = [
-                one for items in iterables for one in self._packer.find_common(_sample(items))
+                one for items in iterables for one in self._preparer.find_common(_sample(items))
             ]
             is_lazy = any(type(items) not in (list, tuple, range, repeat) for items in iterables)
             inputs = None if is_lazy else iterables
             repeated = [] if is_lazy and bound else common
-            packed = self._packer.pack_map(fn, inputs, repeated, iterables)
-            function = _ChunkFunction(fn, packed, bound > 0)
+            prepared = self._preparer.prepare_map(fn, inputs, repeated, iterables)
+            function = _ChunkFunction(fn, prepared, bound > 0)
             if bound:
                 submissions = map(partial(self.submit, function), chunks)
                 results = _map_bounded(submissions, bound, timeout, **options)

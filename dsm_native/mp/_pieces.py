@@ -113,7 +113,7 @@ class PieceStore:
         self._pieces: weakref.WeakValueDictionary[int, Piece] = weakref.WeakValueDictionary()
 
     def store(self, buffers: list[Any], is_large: bool) -> Piece:
-        """Return a piece with the contents of the buffers. Only a large parcel's gets a file."""
+        """Return a piece with the contents of the buffers. Only a large template's gets a file."""
         digest = hash((is_large, *map(_compute_digest, buffers)))
         if (piece := self._pieces.get(digest)) is None:
             piece = self._pieces[digest] = Piece(self, buffers, digest, is_large)

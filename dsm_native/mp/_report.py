@@ -119,7 +119,7 @@ def _format_time(seconds: float) -> str:
 
 
 def measure_pool(
-    queue: OwnerEnd, pids: list[int], deaths: int, threads: int | None, parcel_bytes: int
+    queue: OwnerEnd, pids: list[int], deaths: int, threads: int | None, template_bytes: int
 ) -> PoolReport:
     """Read the counters of a queue, and the gauges of the workers that have these pids."""
     workers, slowest, loading = [], None, 0.0
@@ -136,7 +136,7 @@ def measure_pool(
         items = None if first < 0 else range(first, first + count)
         slowest = ChunkReport(function, items, totals.slowest_ns / 1e9)
     counts = sum(worker.calls for worker in workers), totals.chunks, deaths, totals.retried
-    sizes = totals.bytes_sent + parcel_bytes, totals.bytes_received
+    sizes = totals.bytes_sent + template_bytes, totals.bytes_received
     running = sum(worker.running for worker in workers)
     dominates = loading > max(running, _LOADING_SECONDS_MIN * max(totals.chunks, 50))
     return PoolReport(*counts, *sizes, slowest, tuple(workers), threads, dominates)

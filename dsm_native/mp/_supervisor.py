@@ -25,7 +25,7 @@ from dsm_native._native.mp.call_queue import SPOOL_BYTES, OwnerEnd, WorkerGauge
 from dsm_native._native.mp.spool import Spool, open_memory_file
 from dsm_native.mp._deaths import Death, DeathLog
 from dsm_native.mp._descriptors import Descriptor
-from dsm_native.mp._packing import Packer
+from dsm_native.mp._preparer import Preparer
 from dsm_native.mp._sleep_clock import SleepClock
 from dsm_native.mp._stacks import collect_stacks
 from dsm_native.mp._worker import Program
@@ -71,12 +71,12 @@ class Supervisor:
         self,
         create_process: Callable[..., Any],
         program: Program,
-        packer: Packer,
+        preparer: Preparer,
         count: int,
         slots: int,
     ) -> None:
         self._create_process, self._program = create_process, program
-        self.packer, self._count, self._slots = packer, count, slots
+        self.preparer, self._count, self._slots = preparer, count, slots
         can_share = resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY
         files = min(count, RESULT_FILES_MAX) if can_share else count
         self._calls, *self._results = (Descriptor(open_memory_file()) for _ in range(1 + files))
@@ -88,7 +88,7 @@ class Supervisor:
             spools,
             program.errors,
             program.retries,
-            packer.dump_refused,
+            preparer.dump_refused,
             green(),
         )
         self._supervision = self.queue.supervision
@@ -112,7 +112,7 @@ class Supervisor:
     def add_workers(self, count: int) -> None:
         """Start more workers, and then the threads, so that the first forks copy none."""
         if not self.places:
-            self.packer.script.record_start()
+            self.preparer.script.record_start()
         try:
             for _ in range(count):
                 place = Place(len(self.places), WorkerGauge(self.queue, len(self.places)))
@@ -173,7 +173,7 @@ class Supervisor:
             pids,
             self._deaths.count,
             self._program.threads.count,
-            self.packer.bytes_written,
+            self.preparer.bytes_written,
         )
 
     def _record_cpu_times(self) -> None:
@@ -251,7 +251,7 @@ class Supervisor:
                 thread.join()
 
     def _free_files(self) -> None:
-        self.packer.close()
+        self.preparer.close()
         # Other children of this process may have inherited the descriptors.
         self.queue.free_messages()
         self._calls.close()

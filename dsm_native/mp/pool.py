@@ -27,7 +27,7 @@ from dsm_native._native.mp.call_queue import (
 )
 from dsm_native.mp._diagnosis import Diagnosis
 from dsm_native.mp._errors import PoolErrors
-from dsm_native.mp._packing import INDEPENDENT, STATEFUL, Packer
+from dsm_native.mp._preparer import INDEPENDENT, STATEFUL, Preparer
 from dsm_native.mp._private_members import declare_absent
 from dsm_native.mp._streams import StreamIterator
 from dsm_native.mp._supervisor import Supervisor
@@ -144,15 +144,15 @@ class Pool(standard.Pool, Diagnosis):
             raise TypeError("initializer must be a callable")
         self._processes = count = operator.index(processes)
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
-        self._packer = packer = Packer(self._ctx.get_start_method(), initializer)
-        self._named = packer.script.named
-        initializer, self._recycles = packer.wrap_initializer(), maxtasksperchild is not None
+        self._preparer = preparer = Preparer(self._ctx.get_start_method(), initializer)
+        self._named = preparer.script.named
+        initializer, self._recycles = preparer.wrap_initializer(), maxtasksperchild is not None
         program = Program(PoolErrors(), initializer, initargs, maxtasksperchild, threads, **limits)
         self._defaults = program.defaults  # its jobs wait for the log records there
         self._supervisor = supervisor = Supervisor(
             partial(_create_worker, self.Process, self._ctx),
             program,
-            packer,
+            preparer,
             count,
             count + CALLS_AHEAD,
         )
@@ -191,7 +191,7 @@ class Pool(standard.Pool, Diagnosis):
         if len(items) == 0:
             chunksize = 0
         else:
-            func, classify = self._packer.plan_map(func, items, raises=returns_errors)
+            func, classify = self._preparer.plan_map(func, items, raises=returns_errors)
             if not chunksize:
                 chunksize = -(-len(items) // (STANDARD_CHUNKS * self._processes))
                 if chunksize > 1 and not self._recycles and (kind := classify()) != STATEFUL:
@@ -236,7 +236,9 @@ class Pool(standard.Pool, Diagnosis):
         self._check_running()
         chunksize, bound = check_chunksize(chunksize, is_of_imap=True), check_buffersize(buffersize)
         is_ordered, is_lazy = kind is _IMapIterator, type(iterable) not in (list, tuple, range)
-        func = self._packer.pack_map(func, None if is_lazy else iterable, [], raises=returns_errors)
+        func = self._preparer.prepare_map(
+            func, None if is_lazy else iterable, [], raises=returns_errors
+        )
         outcomes: Any = kind(self, func, iterable, chunksize, is_ordered, bound, returns_errors)
         if bound or progress is not None:
             with ExitStack() as stack:
@@ -349,7 +351,7 @@ class Pool(standard.Pool, Diagnosis):
 
         def apply_async(self, func, args=(), kwds=None, callback=None, error_callback=None):
             if list_unchecked(self._named, func, args, kwds) is not None:
-                func = self._packer.pack_call(func, args, kwds)
+                func = self._preparer.prepare_call(func, args, kwds)
             job = _ApplyResult(self, func, args, kwds, callback, error_callback)
             if self._state != standard.RUN or not self._supervisor.queue.submit(job):
                 raise ValueError("Pool not running")

@@ -29,7 +29,7 @@ TABLE_MAX = 64  # definitions in a class table, which is pickled again for each 
 _NO_CLASSES = list[Any]()
 
 
-class Packed:
+class GeneralEntry:
     """An entry of `count` items from the general pickler."""
 
     def __init__(self, encoded: Any, count: int, size: int, needs: Needs) -> None:
@@ -83,9 +83,9 @@ class BatchSender:
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the entry of a call. It has no class table, as classes change between calls."""
         call = args, kwargs
-        return dump_indexed(call, _NO_CLASSES, False) or self.pack(call)
+        return dump_indexed(call, _NO_CLASSES, False) or self.encode_entry(call)
 
-    def pack(self, chunk: Any) -> Packed:
+    def encode_entry(self, chunk: Any) -> GeneralEntry:
         """Encode a chunk that `pickler` has refused, or the arguments and keywords of a call."""
         layout, needs = self.form.layout, Needs(self._engine)
         items = [chunk] if layout in (SINGLE, CALL) else chunk
@@ -105,7 +105,7 @@ class BatchSender:
         if stored := self._code.store.store_argument(parts, needs):
             parts = [pickle.dumps(Deferred(load_stored, stored), 5)]
             size = len(parts[0]) + sum(one.unreported_bytes for one in needs.parcels.values())
-        return Packed(join_parts(parts), len(items), size + needs.call_bytes, needs)
+        return GeneralEntry(join_parts(parts), len(items), size + needs.call_bytes, needs)
 
     def send(
         self,
@@ -119,10 +119,10 @@ class BatchSender:
         session, table, batch, parcel = self._session, self._table.copy(), Batch(), None
         needs = Needs(self._engine, *(one.needs for one in self._sent + table))
         try:
-            if type(entries) is not range and Packed in map(type, entries):
-                packed = [one.needs for one in entries if type(one) is Packed]
-                needs = Needs(self._engine, needs, *packed)
-                entries = [one.entry if type(one) is Packed else one for one in entries]
+            if type(entries) is not range and GeneralEntry in map(type, entries):
+                general = [one.needs for one in entries if type(one) is GeneralEntry]
+                needs = Needs(self._engine, needs, *general)
+                entries = [one.entry if type(one) is GeneralEntry else one for one in entries]
             data = pickle.dumps(entries, 5)  # or Dask's scheduler would unpickle each entry
             is_large = type(self._engine) is DaskEngine and len(data) > DASK_INLINE_BYTES_MAX
             if is_large and (start >= 0 or len(entries) > 1):

@@ -207,14 +207,14 @@ class Stream:
     def _encode(self, chunks: Iterator[Any], sender: BatchSender, raises: bool = False) -> None:
         """Encode each chunk before the next is taken, because the input may reuse its object."""
         append, size = self._fresh.append, 0
-        dump: Any = sender.pack if sender.form.layout == TIMED else sender.pickler.dump
+        dump: Any = sender.encode_entry if sender.form.layout == TIMED else sender.pickler.dump
         for chunk in chunks:
             if type(chunk) in NUMBERS:
                 append(chunk)
             else:
                 try:
                     is_plain = type(chunk) is str and len(chunk) < BATCH_BYTES
-                    entry = chunk if is_plain else dump(chunk) or sender.pack(chunk)
+                    entry = chunk if is_plain else dump(chunk) or sender.encode_entry(chunk)
                 except Exception as error:
                     if raises:
                         raise

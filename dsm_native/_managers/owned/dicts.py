@@ -18,11 +18,11 @@ from dsm_native._native.managers.entries import (
     MissingPartError,
     Snapshot,
     are_plain_keys,
+    decode_entries,
+    decode_entry,
+    encode_entries,
+    encode_entry,
     look_up,
-    pack,
-    pack_all,
-    unpack,
-    unpack_all,
 )
 from dsm_native._native.values.hold import Hold
 from dsm_native.exceptions import DSMError
@@ -86,11 +86,11 @@ class DictProxy(Stored, dicts.DictProxy, _StandardDict):  # type: ignore[misc]
         return self._table.read(Snapshot.merge_all).list_keys()
 
     def values(self) -> list[Any]:  # type: ignore[override]
-        return unpack_all(self._table.read(Snapshot.list_entries))
+        return decode_entries(self._table.read(Snapshot.list_entries))
 
     def _pair_items(self) -> Iterable[tuple[Any, Any]]:
         now, entries = self._table.read(_read_items)
-        return zip(now.list_keys(), unpack_all(entries), strict=True)
+        return zip(now.list_keys(), decode_entries(entries), strict=True)
 
     def items(self) -> list[tuple[Any, Any]]:  # type: ignore[override]
         return [*self._pair_items()]
@@ -105,7 +105,7 @@ class DictProxy(Stored, dicts.DictProxy, _StandardDict):  # type: ignore[misc]
             entry = look_up(self._region, self._number, key, address_of, MISSING, True)
         except (MissingPartError, DSMError):
             entry = self._table.read(Snapshot.get, self._build_batch([key]), MISSING)
-        return default if entry is MISSING else unpack(entry)
+        return default if entry is MISSING else decode_entry(entry)
 
     def __contains__(self, key: object) -> bool:
         try:
@@ -117,11 +117,13 @@ class DictProxy(Stored, dicts.DictProxy, _StandardDict):  # type: ignore[misc]
         return self._table.read(Snapshot.find_all, self._build_batch([*keys]))
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        self._table.change(Snapshot.apply, self._build_batch([key], [pack(value, self._owner)]))
+        self._table.change(
+            Snapshot.apply, self._build_batch([key], [encode_entry(value, self._owner)])
+        )
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
         if (entry := self._table.change(_pop_entry, self._build_batch([key]))) is not MISSING:
-            return unpack(entry)
+            return decode_entry(entry)
         if default is MISSING:
             raise KeyError(key)
         return default
@@ -129,20 +131,20 @@ class DictProxy(Stored, dicts.DictProxy, _StandardDict):  # type: ignore[misc]
     def popitem(self) -> tuple[Any, Any]:
         if (item := self._table.change(Snapshot.pop_last)) is None:
             raise KeyError("popitem(): dictionary is empty")
-        key, is_packed, entry = item
-        return unpack(key) if is_packed else key, unpack(entry)
+        key, is_encoded, entry = item
+        return decode_entry(key) if is_encoded else key, decode_entry(entry)
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
         if (value := self.get(key, MISSING)) is not MISSING:
             return value
-        batch = self._build_batch([key], [pack(default, self._owner)])
+        batch = self._build_batch([key], [encode_entry(default, self._owner)])
         entry = self._table.change(_insert_absent, batch)
-        return default if entry is MISSING else unpack(entry)
+        return default if entry is MISSING else decode_entry(entry)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Set the given items, all at one instant."""
         items = dict(other.copy() if isinstance(other, dicts.DictProxy) else other, **more)
-        batch = self._build_batch([*items], pack_all(items.values(), self._owner))
+        batch = self._build_batch([*items], encode_entries(items.values(), self._owner))
         self._table.change(Snapshot.apply, batch)
 
     def clear(self) -> None:

@@ -33,7 +33,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
 
     _tree: PackedTree
     _checked = "__len__ __contains__ __getitem__ index pop _change _read"
-    _unpack = staticmethod(codec.unpack)
+    _decode = staticmethod(codec.decode_entry)
     _is_inline = staticmethod(codec.is_inline)
     _load = staticmethod(codec.load_referent)
 
@@ -67,7 +67,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
             large = self._tree.fetch([entries[at] for at in positions])
             for at, entry in zip(positions, large, strict=True):
                 entries[at] = entry
-        return codec.unpack_all(entries)
+        return codec.decode_entries(entries)
 
     def _release(self, entries: Iterable[Any]) -> None:
         if objects := self._owner.bundles.release(entries):
@@ -75,7 +75,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
 
     def _split(self, items: Iterable[Any]) -> tuple[list[Any], list[tuple[int, Any]]]:
         items = items.copy() if isinstance(items, ListProxy) else items
-        entries = codec.pack_all(items, self._owner)
+        entries = codec.encode_entries(items, self._owner)
         objects: list[tuple[int, Any]] = []
         if len(entries) > tree.LEAF_MAX:
             objects += self._owner.build_bundles(entries, INLINE_MAX, len(self)).items()
@@ -89,7 +89,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
 
     @checked
     def append(self, value: Any) -> None:
-        if not codec.is_inline(entry := codec.pack(value, self._owner)):
+        if not codec.is_inline(entry := codec.encode_entry(value, self._owner)):
             require_spare(self._region)
         super().append(entry)
 
@@ -185,7 +185,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
                     loaded = codec.load_referent(region, entry, MISSING) if is_stored else entry
                     if loaded is MISSING:
                         raise tree.StaleSnapshotError
-                    yield codec.unpack(loaded)
+                    yield codec.decode_entry(loaded)
                     position += 1
                     if version_of(region, self._number) != version:
                         raise tree.StaleSnapshotError
@@ -213,12 +213,12 @@ class ValueProxy(Stored, values.ValueProxy, _StandardValue):  # type: ignore[mis
         except DSMError:
             self._owner.check()
             raise
-        return codec.unpack(entry)
+        return codec.decode_entry(entry)
 
     def set(self, value: Any) -> None:
         self._owner.check()
         try:
-            self._region.put(self._number, codec.pack(value, self._owner))
+            self._region.put(self._number, codec.encode_entry(value, self._owner))
         except DSMError as error:
             self._owner.report_failure(error)
             raise

@@ -133,7 +133,8 @@ class Owner:
             self._locks[index] = Lock(self.region._handle, f"managed{self.number}.{index}", True)
         return self._locks[index]
 
-    # ---- the context of `entries.pack` -----------------------------------------------------------
+    # ---- the context of `entries.encode_entry`
+    # -----------------------------------------------------------
 
     def list_reducers(self, tickets: list[descriptors.Ticket] | None = None) -> dict[type, Any]:
         """Return the reducers of descriptors and proxies. `tickets` collects single-use ones."""

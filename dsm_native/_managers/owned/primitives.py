@@ -15,7 +15,7 @@ from typing import Any
 
 from dsm_native._managers.owned.descriptors import Ticket
 from dsm_native._managers.owned.owner import SLICE_S, Owned, Owner
-from dsm_native._native.managers.entries import pack, unpack
+from dsm_native._native.managers.entries import decode_entry, encode_entry
 from dsm_native._native.parsing import Duration
 from dsm_native._native.primitives.rendezvous import ConditionCore
 from dsm_native._native.values.hold import Hold
@@ -62,7 +62,7 @@ def _shorten(timeout: Duration | None) -> Duration:
 
 
 class _Item(list[Ticket]):
-    """The context in which one item is packed. It lists the descriptors that were handed over."""
+    """The context in which one item is encoded. It lists the descriptors that were handed over."""
 
     __slots__ = ("owner",)
 
@@ -91,7 +91,7 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
         try:
             if not block:
                 self._check_space()
-            entry = pack(item, tickets)
+            entry = encode_entry(item, tickets)
             try:
                 _put(self, entry, block, _shorten(timeout))
             except QueueFullError:
@@ -116,7 +116,7 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
         except DSMError:
             self._owner.check()
             raise
-        return unpack(entry)
+        return decode_entry(entry)
 
     def _await(self, attempt: Callable[..., Any], timeout: Duration | None) -> Any:
         for seconds in self._owner.slice_wait(timeout):

@@ -123,7 +123,7 @@ cdef class Serializer:
         return 0
 
 
-def pack_all(values, context):
+def encode_entries(values, context):
     """Return the entries of the values. The reducers of `ForkingPickler` apply.
 
     `context.list_reducers()` adds reducers. `context.publish(values)` is called if a value may
@@ -138,12 +138,12 @@ def pack_all(values, context):
     return entries
 
 
-def pack(value, context):
-    """Return the entry of one value. See `pack_all`."""
-    return value if is_own_entry(value) else pack_all((value,), context)[0]
+def encode_entry(value, context):
+    """Return the entry of one value. See `encode_entries`."""
+    return value if is_own_entry(value) else encode_entries((value,), context)[0]
 
 
-cpdef object unpack(object entry):
+cpdef object decode_entry(object entry):
     """Return the value of an entry."""
     buffers = None
     if type(entry) is tuple:
@@ -154,9 +154,9 @@ cpdef object unpack(object entry):
     return stored_names.loads(entry, buffers=buffers) if value is NotImplemented else value
 
 
-def unpack_all(list entries not None):
+def decode_entries(list entries not None):
     """Return the values of the entries."""
-    return [unpack(entry) for entry in entries]
+    return [decode_entry(entry) for entry in entries]
 
 
 cpdef bint is_inline(object entry) except -1:

@@ -229,9 +229,9 @@ cdef class Snapshot:
             self.gap[0] = CELL_GAP
             memcpy(&self.gap[1], &row.ordinal, 8)
             self.add(last.ordinal, last, self.gap)
-        is_packed = find_key(row)[0] != CELL_ABSENT
-        key = decode_cell(find_key(row)) if is_packed else load_key(row)
-        return key, is_packed, self.load_entry(find_value(row))
+        is_encoded = find_key(row)[0] != CELL_ABSENT
+        key = decode_cell(find_key(row)) if is_encoded else load_key(row)
+        return key, is_encoded, self.load_entry(find_value(row))
 
     cpdef clear(self):
         """Remove all keys, without reading the stored runs."""

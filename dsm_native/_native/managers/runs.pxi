@@ -112,7 +112,7 @@ cdef object load_key(const Row *row):
     cdef const unsigned char *address = <const unsigned char *>(row + 1)
     if find_key(row)[0] == CELL_ABSENT:
         return decode_key(address[0], address + 1, row.address_bytes - 1)
-    return unpack(decode_cell(find_key(row)))
+    return decode_entry(decode_cell(find_key(row)))
 
 
 # ---- runs -------------------------------------------------------------------------------------
@@ -243,7 +243,7 @@ cdef class Batch:
             if len(entries) != count:
                 raise RuntimeError("dictionary changed size during iteration")
             others = [key for key in keys if not is_own_address(key)]
-            packed_keys = iter(pack_all(others, context)) if others else None
+            encoded_keys = iter(encode_entries(others, context)) if others else None
             if has_medium_entry(entries) and table.has_ample_space(count):
                 value_max = MEDIUM_VALUE_MAX
             if count >= BUNDLED_COUNT_MIN:
@@ -259,7 +259,7 @@ cdef class Batch:
             if is_own or entries is None:
                 writer.extend(1)[0] = CELL_ABSENT
             else:
-                writer.add(next(packed_keys))
+                writer.add(next(encoded_keys))
             entry = None if entries is None else entries[index]
             if not fits_row(entry, value_max):
                 number = new_number()

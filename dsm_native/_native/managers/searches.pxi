@@ -44,7 +44,7 @@ cdef class Search:
         entry = decode_cell(cell)
         if cell[0] == CELL_REFERENCE:
             entry = self.resolver.load(self.region, entry)
-        if not PyObject_RichCompareBool(unpack(entry), self.value, Py_EQ):
+        if not PyObject_RichCompareBool(decode_entry(entry), self.value, Py_EQ):
             return False
         if verdict == SIMILAR:
             self.equal_cell = cell[:size]

@@ -18,12 +18,12 @@ cdef class Encoder:
         cdef tuple request = call.request
         if call.is_split:
             request = request[0], request[1], request[2][:1], None
-        cdef bint is_parcel = isinstance(request[1], BaseParcel)
-        cdef tuple converted = convert(request[1].dump if is_parcel else dump_call, request)
+        cdef bint is_template = isinstance(request[1], BaseTemplate)
+        cdef tuple converted = convert(request[1].dump if is_template else dump_call, request)
         if converted[1] is None:
             return converted
         encoded, error, interruption = converted
-        if not is_parcel and isinstance(error, (PicklingError, AttributeError)):
+        if not is_template and isinstance(error, (PicklingError, AttributeError)):
             encoded, error, interruption = convert(self.dump_refused, request)
         return encoded, None if error is None else self.errors.for_unsent_call(error), interruption
 

@@ -55,8 +55,8 @@ cdef object open_stack_report(Gauge *gauge):
 
 cdef object name_function(object function):
     # It runs no code of the program, and shows no arguments.
-    if isinstance(function, BaseParcel):
-        function = (<BaseParcel>function).function
+    if isinstance(function, BaseTemplate):
+        function = (<BaseTemplate>function).function
     while type(function) is partial or type(function) is MethodType:
         function = function.func if type(function) is partial else function.__func__
     kind = type(function)

@@ -113,7 +113,7 @@ cdef class Intake:
             self.calls.unposted.append(call)
             return self.calls.post()
         if kind == DSM_CALL_DECLINED:
-            (<BaseParcel?>call.function).is_declined = True
+            (<BaseTemplate?>call.function).is_declined = True
             return self.calls.resume_later(call)
         if kind == DSM_CALL_UNREADABLE and self.calls.split(call):
             return 0

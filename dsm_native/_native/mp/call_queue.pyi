@@ -10,7 +10,7 @@ from dsm_native._native.stack_report import StackReport
 CALL: int
 MAP: int
 STARMAP: int
-PARCEL: int
+TEMPLATE: int
 SPOOL_BYTES: int
 
 @final
@@ -208,7 +208,7 @@ class WorkerEnd(QueueEnd):
     def serve(self, limit: int | None, after_import: Callable[[int], object]) -> None: ...
 
 @disjoint_base
-class BaseParcel:
+class BaseTemplate:
     function: Any
     is_declined: bool
 

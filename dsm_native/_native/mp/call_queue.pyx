@@ -138,7 +138,7 @@ cdef enum:
     MODE_MAP      # [function(item) for item in args]
     MODE_STARMAP  # [function(*item) for item in args]
     MODE_FAIL     # the outcome is the exception `args`
-    MODE_PARCEL   # function(args, buffers of the message) loads the call (mp/_parcels.py)
+    MODE_TEMPLATE   # function(args, buffers of the message) loads the call (mp/_templates.py)
 
 cdef enum:
     IN_SPOOL = 1  # the codec of a record whose payload is a Span
@@ -149,7 +149,7 @@ cdef dict modules = sys.modules
 cdef list arrived = hold.arrived, borrowed = hold.borrowed
 cdef object job_counter = multiprocessing.pool.job_counter  # standard result objects use it too
 
-CALL, MAP, STARMAP, PARCEL = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_PARCEL
+CALL, MAP, STARMAP, TEMPLATE = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_TEMPLATE
 SPOOL_BYTES = 1 << 44  # the part of a sparse file that belongs to one worker
 
 include "call_gauges.pxi"
@@ -230,7 +230,7 @@ cdef object unpack(Spool spool, const dsm_record_shm *record, const void *payloa
     return PyBytes_FromStringAndSize(<const char *>payload, record.bytes)
 
 
-cdef class BaseParcel:
+cdef class BaseTemplate:
     """A callable that was pickled at submission. A subclass has the method `dump(request)`."""
 
     cdef public object function

@@ -50,8 +50,8 @@ cdef class Supervision:
         if call is None or call.first_item >= 0:
             return None
         function = call.function
-        if isinstance(function, BaseParcel):
-            function = (<BaseParcel>function).function
+        if isinstance(function, BaseTemplate):
+            function = (<BaseTemplate>function).function
         return (call.job.number, name_function(function), function, *call.request[2:])
 
     def forbid_retry(self, uint32_t worker):

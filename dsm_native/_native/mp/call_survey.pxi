@@ -1,4 +1,4 @@
-# Quick checks of a job's input, so that only unusual calls reach `mp/_packing.py`.
+# Quick checks of a job's input, so that only unusual calls reach `mp/_preparer.py`.
 from cpython.dict cimport PyDict_Values
 from cpython.object cimport Py_TPFLAGS_HEAPTYPE, PyTypeObject
 from cpython.type cimport PyType_Check

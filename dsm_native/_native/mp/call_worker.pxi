@@ -174,7 +174,7 @@ cdef class WorkerEnd(QueueEnd):
         # Returns None if this process cannot map the call's file.
         cdef Py_ssize_t module_count = len(modules)
         cdef tuple request = decode(message)
-        if request[0] == MODE_PARCEL:
+        if request[0] == MODE_TEMPLATE:
             request, self.receipt = request[1](request[2], [] if type(message) is bytes
                                                else message[1:])
             del arrived[:]

@@ -1,7 +1,7 @@
 """Chooses how the callable of a job is sent, and whether a map can have small chunks.
 
-A named function stays in each request. Any other callable may become a parcel. The modules for that
-are imported on first use, so that a plain pool starts fast. Any thread may call these methods.
+A named function stays in each request. Any other callable may become a template. The modules for
+that are imported on first use, so that a plain pool starts fast. Any thread may call these methods.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from dsm_native.mp._script import WorkerScript
 
 if TYPE_CHECKING:
     from dsm_native.mp._by_value import Bindings
-    from dsm_native.mp._parcels import Parcel
     from dsm_native.mp._pieces import PieceStore
     from dsm_native.mp._reducers import Reducer
+    from dsm_native.mp._templates import Template
 
-COMMON_SHARE = 3  # each chunk unpickles a parcel, so its objects must be in this part of the items
+COMMON_SHARE = 3  # each chunk unpickles a template, so this part of the items must use its objects
 ARRAY_SHARE = 16  # likewise for a large array, which costs no time unless it is read
 SMALL_BYTES = 4 << 10  # of an object that many small chunks may repeat
-SMALL_STREAM_BYTES = 32 << 10  # of a parcel that many small chunks may unpickle
+SMALL_STREAM_BYTES = 32 << 10  # of a template that many small chunks may unpickle
 SAMPLE_ITEMS = 64
 # What the items of a chunk have in common: state or a large pickle, only arrays, or only constants.
 STATEFUL, SHARES_ARRAYS, INDEPENDENT = range(3)
@@ -38,7 +38,7 @@ _SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
 _COLLECTIONS = set, frozenset, dict, deque, *_VIEWS
 
 
-class Packer:
+class Preparer:
     """Prepares the callables of one pool.
 
     Args:
@@ -50,15 +50,15 @@ class Packer:
         self.script, self._initializer = WorkerScript(method), initializer
         self._files: PieceStore | None = None
         self._held: Any = None  # what the initializer's latest pickle refers to
-        self._latest: tuple[Bindings, Parcel] | None = None  # a loop may submit its function again
+        self._latest: tuple[Bindings, Template] | None = None  # a loop may submit it again
 
     @property
     def bytes_written(self) -> int:
-        """The size of all files of parcels so far."""
+        """The size of all files of templates so far."""
         return self._files.bytes_written if self._files else 0
 
     def close(self) -> None:
-        """Free the files of all parcels."""
+        """Free the files of all templates."""
         self._latest = None
         if self._files:
             self._files.close()
@@ -75,13 +75,13 @@ class Packer:
         unchecked = list_unchecked(self.script.named, function) or ()
         if is_customized() or not any(map(self.script.lacks, unchecked)):
             return None
-        from dsm_native.mp import _parcels as parcels
         from dsm_native.mp import _reducers as reducers
+        from dsm_native.mp import _templates as templates
 
-        reduction, self._held = parcels.dump_initializer(function, reducers.Reducer(self.script))
+        reduction, self._held = templates.dump_initializer(function, reducers.Reducer(self.script))
         return reduction
 
-    def pack_call(self, function: Any, args: Any, kwargs: Any) -> Any:
+    def prepare_call(self, function: Any, args: Any, kwargs: Any) -> Any:
         """Return the function for the request of a single call."""
         if (unchecked := list_unchecked(self.script.named, function, args, kwargs)) is None:
             return function
@@ -89,21 +89,21 @@ class Packer:
         if not (missing or self._may_pass_new_definition(args, kwargs)) or is_customized():
             return function
         passed = [one for one in missing if one is not function]
-        if not passed and (parcel := self._find_latest(function)):
-            return parcel
-        parcel = self._seal(self._create_parcel(function, passed, (args, kwargs)))
-        parcel.bind(args, kwargs)
-        if parcel.is_reusable():
-            assert parcel.reducer.submission is not None
-            self._latest = parcel.reducer.submission.list_bindings(function), parcel
-        return parcel
+        if not passed and (template := self._find_latest(function)):
+            return template
+        template = self._seal(self._create_template(function, passed, (args, kwargs)))
+        template.bind(args, kwargs)
+        if template.is_reusable():
+            assert template.reducer.submission is not None
+            self._latest = template.reducer.submission.list_bindings(function), template
+        return template
 
-    def _find_latest(self, function: Any) -> Parcel | None:
-        """Return the parcel of an earlier call, if a new one would be equal."""
+    def _find_latest(self, function: Any) -> Template | None:
+        """Return the template of an earlier call, if a new one would be equal."""
         if (latest := self._latest) is None or not latest[0].match(function):
             return None
-        parcel = latest[1]
-        return parcel if parcel.reduces_items or not self.script.has_new_definition() else None
+        template = latest[1]
+        return template if template.reduces_items or not self.script.has_new_definition() else None
 
     def _may_pass_new_definition(self, args: Any, kwargs: Any) -> bool:
         is_plain = not kwargs and type(args) is tuple and _SCALARS.issuperset(map(type, args))
@@ -111,10 +111,10 @@ class Packer:
 
     def dump_refused(self, request: tuple[Any, ...]) -> Any:
         """Encode a request in which standard pickle has found an object without a name."""
-        parcel = self._seal(self._create_parcel(request[1], [], request[2:]))
-        return parcel.dump(request)
+        template = self._seal(self._create_template(request[1], [], request[2:]))
+        return template.dump(request)
 
-    def pack_map(
+    def prepare_map(
         self,
         function: Any,
         items: Any,
@@ -137,18 +137,20 @@ class Packer:
             return function
         reducer, iterables = self._create_reducer(), iterables or [items]
         try:
-            parcel = self._create_parcel(function, repeated, () if is_lazy else iterables, reducer)
+            template = self._create_template(
+                function, repeated, () if is_lazy else iterables, reducer
+            )
         except Exception as error:
             if raises or reducer.submission or isinstance(error, UsageError):
                 raise
-            if self._can_pack(function, repeated):  # the error came from a signal handler
+            if self._can_pickle(function, repeated):  # the error came from a signal handler
                 raise
             return function
         if reducer.submission:
             reducer.submission.refuse_generators(function, iterables)
-        is_needed = is_changed or reducer.submission or parcel.is_large or parcel.is_single_use
-        if is_needed or not (is_lazy or _is_cheap(parcel)):
-            return self._seal(parcel, is_lazy=is_lazy and not repeated)
+        is_needed = is_changed or reducer.submission or template.is_large or template.is_single_use
+        if is_needed or not (is_lazy or _is_cheap(template)):
+            return self._seal(template, is_lazy=is_lazy and not repeated)
         return function
 
     def plan_map(self, function: Any, items: Any, *, raises: bool) -> tuple[Any, Callable[[], int]]:
@@ -163,18 +165,20 @@ class Packer:
         if is_plain and not (sample and self.script.lacks_part(items)):
             return function, lambda: INDEPENDENT
         common = [one.value for one in sightings if _is_common(one, count)]
-        packed = self.pack_map(function, None if sample is None else items, common, raises=raises)
+        prepared = self.prepare_map(
+            function, None if sample is None else items, common, raises=raises
+        )
 
         def classify() -> int:
-            if sample is None or (packed is function and is_customized() and sightings):
+            if sample is None or (prepared is function and is_customized() and sightings):
                 return STATEFUL
             rare = [one for one in sightings if not _is_common(one, count)]
             if any(_is_large(one.value) for one in rare):
                 return STATEFUL
             own = [one.value for one in rare if not one.is_internal]
-            return _classify_chunks(packed, [function, *common], own)
+            return _classify_chunks(prepared, [function, *common], own)
 
-        return packed, classify
+        return prepared, classify
 
     def find_common(self, items: Any) -> list[Any]:
         """Return the objects that most of the items have."""
@@ -197,27 +201,27 @@ class Packer:
 
         return Reducer(self.script, self._initializer)
 
-    def _create_parcel(
+    def _create_template(
         self, function: Any, repeated: list[Any], inputs: Any = (), reducer: Any = None
-    ) -> Parcel:
+    ) -> Template:
         with importing:
-            from dsm_native.mp._parcels import Parcel
             from dsm_native.mp._pieces import PieceStore
+            from dsm_native.mp._templates import Template
 
         self._files = self._files or PieceStore()
-        return Parcel(function, repeated, reducer or self._create_reducer(), inputs)
+        return Template(function, repeated, reducer or self._create_reducer(), inputs)
 
-    def _can_pack(self, function: Any, repeated: list[Any]) -> bool:
+    def _can_pickle(self, function: Any, repeated: list[Any]) -> bool:
         try:
-            return bool(self._create_parcel(function, repeated))
+            return bool(self._create_template(function, repeated))
         except Exception:
             return False
 
-    def _seal(self, parcel: Parcel, *, is_lazy: bool = False) -> Parcel:
+    def _seal(self, template: Template, *, is_lazy: bool = False) -> Template:
         assert self._files is not None
-        script, has_sent = self.script, parcel.reducer.submission
+        script, has_sent = self.script, template.reducer.submission
         reduces_items = script.has_new_definition() if has_sent else script.is_changed_notebook()
-        return parcel.seal(self._files, is_lazy=is_lazy, reduces_items=reduces_items)
+        return template.seal(self._files, is_lazy=is_lazy, reduces_items=reduces_items)
 
 
 def _take_sample(items: Any) -> Any:
@@ -249,24 +253,24 @@ def _is_common(sighting: Sighting, sampled: int) -> bool:
     return sighting.is_pickled and sighting.count * share >= sampled
 
 
-def _is_cheap(parcel: Parcel) -> bool:
-    """Return whether a parcel is short, and its pickling runs no code of the program."""
-    packages = {str(kind.__module__).partition(".")[0] for kind in parcel.list_types()}
+def _is_cheap(template: Template) -> bool:
+    """Return whether a template is short, and its pickling runs no code of the program."""
+    packages = {str(kind.__module__).partition(".")[0] for kind in template.list_types()}
     is_standard = packages - {"numpy", "dsm_native"} <= sys.stdlib_module_names
-    return is_standard and parcel.stream_bytes < SMALL_STREAM_BYTES
+    return is_standard and template.stream_bytes < SMALL_STREAM_BYTES
 
 
-def _classify_chunks(packed: Any, parcelled: list[Any], rare: list[Any]) -> int:
+def _classify_chunks(prepared: Any, included: list[Any], rare: list[Any]) -> int:
     with importing:
         from dsm_native._tasks.shipping.sharing import is_mutable
-        from dsm_native.mp._parcels import Parcel
+        from dsm_native.mp._templates import Template
 
-    if isinstance(packed, Parcel):
-        is_slow = packed.stream_bytes > SMALL_STREAM_BYTES or packed.is_single_use
-        if is_slow or packed.assigns_globals:
+    if isinstance(prepared, Template):
+        is_slow = prepared.stream_bytes > SMALL_STREAM_BYTES or prepared.is_single_use
+        if is_slow or prepared.assigns_globals:
             return STATEFUL
-        parcelled = [*parcelled, *packed.carried]
-    if not is_mutable(shared := (*parcelled, *rare)):
+        included = [*included, *prepared.carried]
+    if not is_mutable(shared := (*included, *rare)):
         return INDEPENDENT
     return STATEFUL if is_mutable(shared, _is_numeric_array) else SHARES_ARRAYS
 

@@ -1,15 +1,15 @@
-"""Parcels: a callable, and the objects that the items repeat, pickled once for many calls.
+"""Templates: a callable, and the objects that the items repeat, pickled once for many calls.
 
 Each call unpickles its own copy. The globals and cached functions of a callable by value are in a
 second pickle, which a worker retains until they change (_scopes.py). Two pickles share no object,
-so a parcel has only one if those globals have a mutable object in common with the callable or the
+so a template has only one if those globals have a mutable object in common with the callable or the
 items. The worker then retains only the caches.
 
 An object that is in both the callable and an item stays one, as in the standard pool. The items'
-pickle therefore continues that of the parcel. A lazy input may have changed such an object since,
-so its call gets a new parcel.
+pickle therefore continues that of the template. A lazy input may have changed such an object since,
+so its call gets a new template.
 
-A call's message is a short head and further buffers. Any thread may create calls from a parcel.
+A call's message is a short head and further buffers. Any thread may create calls from a template.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.mp.call_queue import (
     CALL,
-    PARCEL,
-    BaseParcel,
+    TEMPLATE,
+    BaseTemplate,
     decode,
     dump_call,
     is_definition,
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
     from dsm_native.mp._scopes import Receipt
 
-LARGE_BYTES = 128 << 10  # a smaller parcel is copied into each call
+LARGE_BYTES = 128 << 10  # a smaller template is copied into each call
 HEAD_STREAM_BYTES = 4 << 10  # a shorter stream is in the head of each call
 _ATOMS = frozenset({int, float, str, bytes, bool, type(None)})
 _Encoded = tuple[Any, Any, int]  # the results of `dump_call`
@@ -83,7 +83,7 @@ def _discard(parts: list[Part]) -> None:
                     os.close(value.detach())
 
 
-class Parcel(BaseParcel):
+class Template(BaseTemplate):
     """Stands for a callable in the requests of a job.
 
     Args:
@@ -91,11 +91,11 @@ class Parcel(BaseParcel):
         repeated: Objects within the items. The calls refer to them, and do not pickle them again.
         reducer: Reduces the definitions that the workers lack.
         inputs: The containers of the items or arguments that are known now.
-        original: The parcel that this one replaces for a single call, if any.
+        original: The template that this one replaces for a single call, if any.
 
     Attributes:
         stream_bytes: The size of all streams.
-        is_large: Whether the parcel is worth files.
+        is_large: Whether the template is worth files.
         is_single_use: Whether the pickle names a descriptor, so that each call needs a new one.
         reduces_items: The argument of `seal`.
         is_constant: Whether the sealed callable is a function whose copies are interchangeable.
@@ -107,7 +107,7 @@ class Parcel(BaseParcel):
         repeated: list[Any],
         reducer: Reducer,
         inputs: Any = (),
-        original: Parcel | None = None,
+        original: Template | None = None,
     ) -> None:
         self.function, self._repeated, self.reducer = function, repeated, reducer
         self._definitions: list[Any] = []  # of the retained pickle
@@ -162,7 +162,7 @@ class Parcel(BaseParcel):
         self._retained_memo = retained[-1].memo
         return retained, fresh
 
-    def _dump_together(self, original: Parcel) -> list[Part]:
+    def _dump_together(self, original: Template) -> list[Part]:
         reducer = self.reducer.copy(RETAINED)
         callables = [self.function, *self._repeated] if original is self else []
         parts = dump_parts((self.function, self._repeated), reducer, callables)
@@ -198,12 +198,12 @@ class Parcel(BaseParcel):
         """Return the types of the objects in the pickle."""
         return {type(value) for _, value in self._memo.copy().values()}
 
-    def seal(self, store: PieceStore, *, is_lazy: bool, reduces_items: bool) -> Parcel:
-        """Copy the buffers, which still belong to the program's objects, and return the parcel.
+    def seal(self, store: PieceStore, *, is_lazy: bool, reduces_items: bool) -> Template:
+        """Copy the buffers, which still belong to the program's objects, and return the template.
 
         Args:
             store: Stores the buffers.
-            is_lazy: Whether the parcel's objects may change before an item refers to them.
+            is_lazy: Whether the template's objects may change before an item refers to them.
             reduces_items: Whether the items may have definitions that the workers lack by name.
         """
         self._store, self._is_lazy, self.reduces_items = store, is_lazy, reduces_items
@@ -231,7 +231,7 @@ class Parcel(BaseParcel):
         return _ATOMS.issuperset(map(type, list_captured(self.function)))
 
     def is_reusable(self) -> bool:
-        """Return whether the sealed parcel is small, and has only one function and constants."""
+        """Return whether the sealed template is small, and has only one function and constants."""
         is_alone = self.is_constant and len(self._definitions) == 1 and not self.is_large
         return is_alone and all(map(_is_fixed, self.carried))
 
@@ -251,8 +251,8 @@ class Parcel(BaseParcel):
         pieces = [one for part in self._sealed[:end] for one in part[:2]]
         return os.getpid(), hash((*(one.digest if type(one) is Piece else one for one in pieces),))
 
-    def bind(self, args: Any, kwargs: Any) -> Parcel:
-        """Prepare the parcel for a single call, and return it.
+    def bind(self, args: Any, kwargs: Any) -> Template:
+        """Prepare the template for a single call, and return it.
 
         The memo is several times the size of the stream, so a waiting call retains no large one.
         """
@@ -265,15 +265,15 @@ class Parcel(BaseParcel):
         return self
 
     def dump(self, request: tuple[Any, ...]) -> _Encoded:
-        """Return the results of `dump_call` for a request whose function is this parcel."""
+        """Return the results of `dump_call` for a request whose function is this template."""
         mode, _, args, kwargs = request
         is_used = self.is_single_use and not next(self._uses, False)
         if is_used or (self._is_lazy and self._overlaps(args)):
-            parcel = Parcel(self.function, self._repeated, self.reducer, original=self)
-            parcel.is_declined = self.is_declined
-            parcel.is_large &= is_used  # unlike files, messages count against the bytes sent ahead
-            parcel.seal(self._store, is_lazy=False, reduces_items=self.reduces_items)
-            return parcel.dump(request)
+            template = Template(self.function, self._repeated, self.reducer, original=self)
+            template.is_declined = self.is_declined
+            template.is_large &= is_used  # unlike files, messages count as bytes sent ahead
+            template.seal(self._store, is_lazy=False, reduces_items=self.reduces_items)
+            return template.dump(request)
         items = self._bound or self._dump_items((mode, args, kwargs))
         is_continued, (message, held, held_bytes), is_by_value = items
         stream, *buffers = [message] if type(message) is bytes else message
@@ -285,7 +285,7 @@ class Parcel(BaseParcel):
         key = self._serial if self.is_constant and not is_continued else None
         scope = self._traits and (self._site, self._traits, self._retained_count, key)
         form = parts, len(copied), scope, is_continued, stream, is_by_value
-        head = pickle.dumps((PARCEL, load_call, form, None))
+        head = pickle.dumps((TEMPLATE, load_call, form, None))
         return [head, *copied, *buffers] if copied or buffers else head, (self, held), held_bytes
 
     def _has_state(self) -> bool:
@@ -308,7 +308,7 @@ class Parcel(BaseParcel):
         return any(is_mutable(one, _is_of_numpy_or_pandas) for one in shared)
 
     def _dump_items(self, call: tuple[Any, ...]) -> tuple[bool, _Encoded, bool]:
-        """Return whether the pickle continues the parcel's, that pickle, and if any is by value."""
+        """Return if the pickle continues the template's, that pickle, and if any is by value."""
         _, args, kwargs = call
         has_keywords = kwargs and type(kwargs) is not int  # which is the chunk size of a bundle
         is_plain = not has_keywords and type(args) is tuple and _ATOMS.issuperset(map(type, args))
