@@ -21,7 +21,7 @@ from small_shm import run_in_small_memory
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native._managers import tree
-from dsm_native._managers.owned import bundles, packed_tree, spare, table
+from dsm_native._managers.owned import packed_tree, shelves, spare, table
 
 FORK = mp.get_context("fork")
 LARGE = "x" * 2000  # is too large for a row or a leaf
@@ -325,13 +325,13 @@ def test_bulk_calls_are_atomic_for_readers_and_under_kills(manager):
 
 
 def interrupt_at_line(count, action):
-    """Call `action` before this thread runs its line number `count` in table.py and bundles.py."""
+    """Call `action` before this thread runs its line number `count` in table.py and shelves.py."""
     lines = itertools.count()
 
     def trace(frame, event, _):
         if event == "line" and next(lines) == count:
             action()
-        return trace if frame.f_code.co_filename in (table.__file__, bundles.__file__) else None
+        return trace if frame.f_code.co_filename in (table.__file__, shelves.__file__) else None
 
     sys.settrace(trace)
 
@@ -344,7 +344,7 @@ def test_kill_at_any_line_leaves_the_old_or_the_new_dict_and_leaks_nothing(manag
 
     old = dict.fromkeys(range(200), 0) | dict.fromkeys(range(-3, 20), LARGE) | {0: LARGE * 5}
     new = dict.fromkeys(range(300), 1) | dict.fromkeys(range(20), LARGE * 2) | {1: LARGE * 5}
-    manager._owner.store_bytes = 1 << 40  # the update creates one bundle and compacts another
+    manager._owner.store_bytes = 1 << 40  # the update creates one shelf and compacts another
     items, outcomes = manager.dict(), []
     before = len(manager._region)
     for count in itertools.count(step=length(2, 1)):

@@ -60,7 +60,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
         if codec.are_values(entries):
             return entries
         try:
-            entries = codec.load_bundled(self._region, entries)
+            entries = codec.load_shelved(self._region, entries)
         except codec.MissingPartError:
             raise tree.StaleSnapshotError from None
         if positions := codec.find_references(entries):
@@ -70,7 +70,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
         return codec.decode_entries(entries)
 
     def _release(self, entries: Iterable[Any]) -> None:
-        if objects := self._owner.bundles.release(entries):
+        if objects := self._owner.shelves.release(entries):
             self._tree.delete_values(objects)
 
     def _split(self, items: Iterable[Any]) -> tuple[list[Any], list[tuple[int, Any]]]:
@@ -78,7 +78,7 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
         entries = codec.encode_entries(items, self._owner)
         objects: list[tuple[int, Any]] = []
         if len(entries) > tree.LEAF_MAX:
-            objects += self._owner.build_bundles(entries, INLINE_MAX, len(self)).items()
+            objects += self._owner.build_shelves(entries, INLINE_MAX, len(self)).items()
         large = codec.find_large(entries)
         for at, number in zip(large, new_numbers(len(large)), strict=True):
             objects.append((number, entries[at]))

@@ -20,8 +20,8 @@ from typing import Any, ClassVar, Self, TypeVar
 from dsm_native._base.lifetime.stale_segments import FOLDER, MP_STORE_FILE
 from dsm_native._base.log import warn
 from dsm_native._managers.owned import descriptors, holds, stalemate
-from dsm_native._managers.owned.bundles import Bundles, build_bundles
 from dsm_native._managers.owned.holders import Holders, Key, find_holders
+from dsm_native._managers.owned.shelves import Shelves, build_shelves
 from dsm_native._managers.proxy import Proxy, new_number
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.members import sizes
@@ -62,7 +62,7 @@ class Owner:
     def __init__(self, holders: Holders, number: int, hold: Hold | None = None) -> None:
         self.holders, self.number, self.hold = holders, number, hold
         self.region, self.cluster_name = holders.objects, holders.cluster_name
-        self.bundles = Bundles(self.region)
+        self.shelves = Shelves(self.region)
         self._locks: dict[int, Lock] = {}
         if hold is not None:
             _owners[number] = self
@@ -85,10 +85,10 @@ class Owner:
         """
         return AMPLE_BYTES + items * AMPLE_BYTES_PER_ITEM <= self.store_bytes
 
-    def build_bundles(self, entries: list[Any], size_min: int, length: int) -> dict[int, Any]:
-        """Call `bundles.build_bundles` if the space is ample for a container of that length."""
+    def build_shelves(self, entries: list[Any], size_min: int, length: int) -> dict[int, Any]:
+        """Call `shelves.build_shelves` if the space is ample for a container of that length."""
         is_ample = self.has_ample_space(length + len(entries))
-        return build_bundles(entries, size_min) if is_ample else {}
+        return build_shelves(entries, size_min) if is_ample else {}
 
     def check(self) -> int:
         """Return the manager's state, or raise ManagerClosedError."""

@@ -1,7 +1,7 @@
 """The storage of a dict, set or namespace, on which a change of any size is atomic.
 
 The root is stored under the table's number. It holds the latest changes, and refers to immutable
-objects: runs of older items (`_native/managers/runs.pxi`) and large values, alone or in bundles.
+objects: runs of older items (`_native/managers/runs.pxi`) and large values, alone or in shelves.
 One conditional put of the root commits a change. A small change is only that put, without a lock.
 
 Only the holder of the table's lock creates and deletes the other objects:
@@ -100,9 +100,9 @@ class Table:
         """Return whether rows may hold medium values. A merge must copy all rows into one run."""
         return self.owner.has_ample_space(self.count_keys() + new_keys)
 
-    def build_bundles(self, entries: list[Any], size_min: int) -> dict[int, Any]:
-        """Call `Owner.build_bundles` for this table."""
-        return self.owner.build_bundles(entries, size_min, self.count_keys())
+    def build_shelves(self, entries: list[Any], size_min: int) -> dict[int, Any]:
+        """Call `Owner.build_shelves` for this table."""
+        return self.owner.build_shelves(entries, size_min, self.count_keys())
 
     def read(self, operation: Operation[Result], *args: Any) -> Result:
         """Run an operation that changes nothing."""
@@ -242,7 +242,7 @@ class Table:
         self._delete_objects(objects)
 
     def _delete_objects(self, numbers: list[int]) -> None:
-        for number in delete_objects(self.region, self.owner.bundles.release(numbers)):
+        for number in delete_objects(self.region, self.owner.shelves.release(numbers)):
             with suppress(KeyNotFoundError):
                 self.region.delete(number)
 

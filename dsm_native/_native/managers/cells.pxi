@@ -19,7 +19,7 @@ cdef enum:
     CELL_TRUE
     CELL_INT  # the first tag with eight bytes
     CELL_FLOAT
-    CELL_REFERENCE  # the number of a large entry: an object, or a slot of a bundle
+    CELL_REFERENCE  # the number of a large entry: an object, or a slot of a shelf
     CELL_GAP  # see runs.pxi
     CELL_TEXT  # the first tag with a length
     CELL_BYTES

@@ -189,7 +189,7 @@ def are_values(list entries not None):
 include "cells.pxi"
 include "leaves.pxi"
 include "runs.pxi"
-include "bundles.pxi"
+include "shelves.pxi"
 include "run_snapshots.pxi"
 include "../values/record_opcodes.pxi"
 include "plain_keys.pxi"

@@ -62,7 +62,7 @@ cdef int read_previews(RegionReader region, const char **cells, size_t length,
     region_ready(region)
     cdef dsm_space *space = region.handle.space
     for at in range(length):
-        if cells[at][0] == CELL_REFERENCE and not is_bundled(read_word(cells[at])):
+        if cells[at][0] == CELL_REFERENCE and not is_shelved(read_word(cells[at])):
             encode_own_key(region, read_word(cells[at]), scratch[count], keys + count)
             dsm_fast_read_head(space, keys + count, found + count)
             previews[at].size, targets[count] = 0, previews + at

@@ -194,7 +194,7 @@ cdef list collect_references(const RunHeader *run):
 
 
 cdef object open_object(RegionReader region, object number, const void **data):
-    # Finds the bytes of a run or bundle. Returns the object that keeps them valid.
+    # Finds the bytes of a run or shelf. Returns the object that keeps them valid.
     cdef dsm_key key
     cdef dsm_read found
     cdef unsigned char scratch[8]
@@ -223,7 +223,7 @@ def list_references(RegionReader region not None, number):
 cdef class Batch:
     """The keys and entries of one call, as a private run. Without entries, it cannot be stored.
 
-    `objects` has the large entries and their bundles by number. Medium entries count as large
+    `objects` has the large entries and their shelves by number. Medium entries count as large
     unless `table.has_ample_space(len(keys))`. The batch may change `entries`.
     """
 
@@ -246,8 +246,8 @@ cdef class Batch:
             encoded_keys = iter(encode_entries(others, context)) if others else None
             if has_medium_entry(entries) and table.has_ample_space(count):
                 value_max = MEDIUM_VALUE_MAX
-            if count >= BUNDLED_COUNT_MIN:
-                self.objects = table.build_bundles(entries, MEDIUM_VALUE_MAX)
+            if count >= SHELVED_COUNT_MIN:
+                self.objects = table.build_shelves(entries, MEDIUM_VALUE_MAX)
         writer.reserve(56 * count + 256)
         writer.extend(sizeof(RunHeader))
         for index in range(count):

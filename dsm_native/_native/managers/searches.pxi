@@ -21,7 +21,7 @@ cdef class Search:
         self.word = value if self.is_word else 0
 
     cdef bint is_equal(self, const char *cell, const Preview *preview) except -1:
-        if cell[0] == CELL_REFERENCE and is_bundled(read_word(cell)):
+        if cell[0] == CELL_REFERENCE and is_shelved(read_word(cell)):
             cell = self.resolver.find_cell(self.region, read_word(cell))
         cdef Py_ssize_t size = measure_cell(cell)
         cdef int verdict = UNKNOWN

@@ -9,7 +9,7 @@ from small_shm import run_in_small_memory
 
 import dsm_native as dsm
 from dsm_native import mp
-from dsm_native._managers.owned.bundles import REFERENCE_MIN
+from dsm_native._managers.owned.shelves import REFERENCE_MIN
 
 FORK = mp.get_context("fork")
 
@@ -20,18 +20,18 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def manager():
     with FORK.Manager() as opened:
         opened._owner.store_bytes = 1 << 40
-        before = measure_bundles(opened)
+        before = measure_shelves(opened)
         yield opened
-        assert measure_bundles(opened) == before
+        assert measure_shelves(opened) == before
 
 
-def measure_bundles(manager):
-    """Return the bytes of all bundles. A mask counts as one."""
-    stored = [value for key, value in manager._region.items() if is_of_bundle(key)]
+def measure_shelves(manager):
+    """Return the bytes of all shelves. A mask counts as one."""
+    stored = [value for key, value in manager._region.items() if is_of_shelf(key)]
     return sum(len(value) if type(value) is bytes else 1 for value in stored)
 
 
-def is_of_bundle(key):
+def is_of_shelf(key):
     return type(key) is int and key >= REFERENCE_MIN
 
 
@@ -59,7 +59,7 @@ def test_random_calls_match_a_list(manager):
             items.sort(key=repr)
             plain.sort(key=repr)
         assert items[:] == [*items] == plain
-        largest = largest or measure_bundles(manager)
+        largest = largest or measure_shelves(manager)
     assert largest
     del items[:]
 
@@ -72,16 +72,16 @@ def test_random_calls_match_a_dict(manager):
         name, *args = draw.choice(calls + [("popitem",)] * bool(plain))
         assert getattr(items, name)(*args) == getattr(plain, name)(*args)
         assert items.items() == [*plain.items()]
-        largest = largest or measure_bundles(manager)
+        largest = largest or measure_shelves(manager)
     assert largest
     items.clear()
 
 
 def test_scattered_survivors_retain_at_most_three_times_their_size(manager):
-    before = measure_bundles(manager)
+    before = measure_shelves(manager)
     items = manager.list(f"{n:2000}" for n in range(2000))
     while items:
-        assert len(items) * 2000 < measure_bundles(manager) - before < len(items) * 6300
+        assert len(items) * 2000 < measure_shelves(manager) - before < len(items) * 6300
         del items[::3]
 
 
@@ -89,7 +89,7 @@ def drain(items, start):
     return [items.pop(key) for key in range(start, 1500, 3)]
 
 
-def test_processes_remove_from_the_same_bundles(manager):
+def test_processes_remove_from_the_same_shelves(manager):
     plain = {n: f"{n:1100}" for n in range(1500)}
     items = manager.dict(plain)
     queue = manager.list(plain.values())
@@ -101,16 +101,16 @@ def test_processes_remove_from_the_same_bundles(manager):
 
 @pytest.mark.parametrize("error", [dsm.StoreFullError, dsm.LockTimeoutError])
 def test_release_that_cannot_be_recorded_is_not_forgotten(manager, monkeypatch, error):
-    before, plain = measure_bundles(manager), [f"{n:2000}" for n in range(200)]
+    before, plain = measure_shelves(manager), [f"{n:2000}" for n in range(200)]
     emptied, thinned = manager.list(plain), manager.list(plain)
     refusing = Mock(wraps=manager._region, put=Mock(side_effect=error("refused")))
     with monkeypatch.context() as patch:
-        patch.setattr(manager._owner.bundles, "_region", refusing)
+        patch.setattr(manager._owner.shelves, "_region", refusing)
         assert [emptied.pop(0) for _ in plain] == plain
         del thinned[::2], thinned[::2], thinned[::2]
-    assert 400_000 < measure_bundles(manager) - before < 410_000
+    assert 400_000 < measure_shelves(manager) - before < 410_000
     assert thinned.pop() == plain[-1]
-    assert measure_bundles(manager) - before < 60_000
+    assert measure_shelves(manager) - before < 60_000
     del thinned[:]
 
 
