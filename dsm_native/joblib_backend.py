@@ -43,11 +43,11 @@ from dsm_native._base.workers.thread_limits import (
 from dsm_native._cluster.cluster import Cluster
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
-from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults
-from dsm_native._native.tasks.worker_endpoint import BatchRun
+from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, CHUNK_ITEMS_MAX, MapResults
+from dsm_native._native.tasks.worker_endpoint import BundleRun
 from dsm_native._store.attached import default_candidates, only, own, reattach
 from dsm_native._tasks.scheduling.executor import ClusterExecutor, submitter_of
-from dsm_native._tasks.scheduling.maps import MapFuture, submit_group
+from dsm_native._tasks.scheduling.maps import MapFuture, submit_chunk
 from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.mapped import reduce_array
 from dsm_native._tasks.shipping.namespaces import name_of
@@ -81,7 +81,7 @@ def _call(threads: dict[str, str], function: Callable[[], Any]) -> Any:
         return function()
 
 
-def _call_each(run: BatchRun) -> None:
+def _call_each(run: BundleRun) -> None:
     """Run a range of the calls of one of joblib's batches, each with its own outcome."""
     threads, batch = run.items
     # joblib's own method sets the backend for nested calls.
@@ -258,7 +258,7 @@ class BatchSender:
         arguments = self._threads, Pickled(data, *buffers, held=held)
         calls, submitter = max(1, length_hint(batch)), self._submitter
         self._sizes.add_arguments(calls, data, buffers, held)
-        if type(batch) is not BatchedCalls or not 0 < len(batch) <= GROUP_MAX:
+        if type(batch) is not BatchedCalls or not 0 < len(batch) <= CHUNK_ITEMS_MAX:
             return submitter.submit(_call, arguments, {})
         results = MapResults(
             submitter,
@@ -271,7 +271,7 @@ class BatchSender:
             first=self._sent,
         )
         results.name, self._sent = name_of(batch.items[0][0]), self._sent + calls
-        submit_group(submitter, _call_each, results, arguments, calls)
+        submit_chunk(submitter, _call_each, results, arguments, calls)
         return MapFuture(submitter, results, fails_fast=True)
 
 

@@ -9,7 +9,7 @@
  *   claim      worker   QUEUED                       CLAIMED   it loads code and arguments
  *   start      worker   CLAIMED, RUNNING, RETURNED   RUNNING   the timeout counts from here
  *   finish     worker   CLAIMED, RUNNING             RETURNED  it may now publish the outcome
- *   resume     worker   RETURNED                     CLAIMED   for the next call of a batch
+ *   resume     worker   RETURNED                     CLAIMED   for the next call of a bundle
  *   interrupt  sender   CLAIMED, RUNNING, RETURNED   the same phase, marked as interrupted
  *   expire     sender   RUNNING for too long         DOOMED
  *   doom       sender   CLAIMED, RUNNING             DOOMED
@@ -17,7 +17,7 @@
  *
  *   I  a worker that finds its attempt DOOMED publishes nothing and starts nothing
  *   I  a worker that finds it interrupted publishes no result
- *   I  the state includes the start time, so `expire` cannot hit the next call of a batch
+ *   I  the state includes the start time, so `expire` cannot hit the next call of a bundle
  *
  * No step blocks. After a worker's death, the phase shows whether the attempt had started.
  */

@@ -16,7 +16,7 @@
 #define STAY_NS 500000u
 #define STAY_CROWDED_NS 200000000u
 #define KIND_PADDING 0u
-#define PREFETCH_BYTES 512u /* the other process has these lines, and a batch soon needs them */
+#define PREFETCH_BYTES 512u /* the other process has these lines, and a bundle soon needs them */
 
 /* A record's header as words, with a check of 0. Building them in registers avoids wide loads from
  * the narrow stores that filled the header, each of which would stall the CPU. */
@@ -342,7 +342,7 @@ void dsm_mailbox_open(dsm_mailboxes_shm *all, dsm_mailbox_shm *box, uint32_t sen
   bool read_by_it = (uint32_t)dsm_load_relaxed_u64(&box->session) == (uint32_t)session;
   for (unsigned slot = 0; slot < DSM_MAILBOX_SLOTS; slot++) {
     dsm_attempt_release(&box->attempts[slot]);
-    dsm_store_relaxed_u64(&box->batches[slot].progress, 0);
+    dsm_store_relaxed_u64(&box->bundles[slot].progress, 0);
   }
   DSM_CRASH_POINT("mailbox.unclaimed");
   /* The same node process continues at its ring positions. The old records are void. */

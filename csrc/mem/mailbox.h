@@ -62,18 +62,18 @@ typedef struct dsm_wakeup_shm {
 } dsm_wakeup_shm;
 _Static_assert(sizeof(dsm_wakeup_shm) == 64, "one wakeup, one line");
 
-/* The progress of an attempt that runs several calls (_native/tasks/batch_format.pxi). */
-typedef struct dsm_batch_shm {
+/* The progress of an attempt that runs several calls (_native/tasks/bundle_format.pxi). */
+typedef struct dsm_bundle_shm {
   dsm_atomic_u64 progress;
   dsm_atomic_u64 item_ns; /* the measured time per call */
-} dsm_batch_shm;
+} dsm_bundle_shm;
 
 /* The mailbox between one sender and one node. */
 typedef struct dsm_mailbox_shm {
   _Alignas(64) dsm_atomic_u64 session; /* incarnations: the sender's << 32 | the node's */
   uint64_t reserved[7];
   dsm_attempt_shm attempts[DSM_MAILBOX_SLOTS];
-  dsm_batch_shm batches[DSM_MAILBOX_SLOTS];
+  dsm_bundle_shm bundles[DSM_MAILBOX_SLOTS];
   dsm_mailbox_ring_shm to_node, to_sender;
 } dsm_mailbox_shm;
 

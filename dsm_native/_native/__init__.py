@@ -12,7 +12,7 @@ Packages:
     arrays            shared arrays
     frozen            frozen containers
     primitives        locks, barriers, queues, channels and counters
-    tasks             the tasks of a cluster: mailboxes, batches and payloads
+    tasks             the tasks of a cluster: mailboxes, bundles and payloads
     mp                the pools, queues and pipes of `dsm_native.mp`
     managers          the storage of `mp.Manager`'s dicts and lists
     checkpoints       saving and loading

@@ -31,7 +31,7 @@ from dsm_native._cluster.worker.runner import TaskRunner
 from dsm_native._etcd.application import observe_revisions, observed_revisions, opened_applications
 from dsm_native._native.open_items import note_failure
 from dsm_native._native.tasks.call_meter import Metered
-from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
+from dsm_native._native.tasks.item_pickles import ItemPickler, load_with_table
 from dsm_native._native.tasks.worker_channel import ProcessState
 from dsm_native._native.values.record_codec import dump_indexed, loads
 from dsm_native._tasks.scheduling.item_types import check_for
@@ -114,9 +114,9 @@ def _find_class(address: int) -> type:
 # ---- on a node -----------------------------------------------------------------------------------
 
 
-def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
-    """Run the entries of the `BatchRun` that this node has claimed."""
-    form, record, items = task.form, open_record(meter), run.items
+def run_entries(task: Task, meter: Address, _state: object, bundle: Any) -> None:
+    """Run the entries of the `BundleRun` that this node has claimed."""
+    form, record, items = task.form, open_record(meter), bundle.items
     with use_state(form.pool, task.ended) as state, contextlib.ExitStack() as stack:
         try:
             if task.initializer and not state.setup:
@@ -135,12 +135,12 @@ def run_entries(task: Task, meter: Address, _state: object, run: Any) -> None:
             raise
         except BaseException as error:
             outcome = [_encode_failure(error, {})]
-            run.call_each(
+            bundle.call_each(
                 lambda _: outcome, [None] * form.chunksize if form.layout == TIMED else items
             )
         else:
             with code.namespaces.running():
-                run.call_each(run_entry, items)
+                bundle.call_each(run_entry, items)
 
 
 def _create_loader(task: Task, code: Loaded) -> Callable[[], Any] | None:
@@ -194,7 +194,7 @@ def _create_runner(
                         observe_revisions(pickle.loads(required))
                         observed = required
                 if type(entry) is bytes:
-                    entry = load_group(classes, entry)
+                    entry = load_with_table(classes, entry)
                 elif type(entry) is tuple:
                     entry = state.load(decode, entry[0])
                     for restore in code.restorers:  # the function's own globals have priority
@@ -288,15 +288,15 @@ class Failure(NamedTuple):
     length: int = 1
 
 
-Run = list[Any] | Failure  # the results of consecutive chunks, or their failure
+Portion = list[Any] | Failure  # the results of consecutive chunks, or their failure
 
 
-def count_chunks(run: Run) -> int:
-    """Return the number of chunks in a run."""
-    return run.length if isinstance(run, Failure) else len(run)
+def count_chunks(portion: Portion) -> int:
+    """Return the number of chunks in a portion."""
+    return portion.length if isinstance(portion, Failure) else len(portion)
 
 
-def decode_runs(outcomes: list[Any], form: Form, start: int) -> list[Run]:
+def decode_portions(outcomes: list[Any], form: Form, start: int) -> list[Portion]:
     """Decode the outcomes of consecutive chunks. The first has the number `start`, or -1."""
     kinds = set(map(type, outcomes))
     if kinds <= ATOMS:
@@ -322,7 +322,7 @@ def decode_runs(outcomes: list[Any], form: Form, start: int) -> list[Run]:
             raise
 
     results: list[Any] = []
-    runs: list[Run] = [results]
+    portions: list[Portion] = [results]
     for first, outcome in zip(count(start * form.chunksize, form.chunksize), outcomes):
         try:
             if type(outcome) is dict:
@@ -332,8 +332,8 @@ def decode_runs(outcomes: list[Any], form: Form, start: int) -> list[Run]:
             else:
                 results.append(decode_item(outcome, first))
         except BaseException as error:
-            runs += Failure(error.with_traceback(None)), (results := [])
-    return list(filter(None, runs))
+            portions += Failure(error.with_traceback(None)), (results := [])
+    return list(filter(None, portions))
 
 
 def _decode(outcome: Any, tables: dict[bytes, list[Any]]) -> Any:
@@ -343,5 +343,5 @@ def _decode(outcome: Any, tables: dict[bytes, list[Any]]) -> Any:
         classes, data = outcome
         if classes not in tables:
             tables[classes] = pickle.loads(classes)
-        return load_group(tables[classes], data)
+        return load_with_table(tables[classes], data)
     return decode_outcome(outcome[-1]) if kind is list else outcome

@@ -38,7 +38,7 @@ from dsm_native._tasks.shipping.pickling import is_importable
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale._batch_sender import BatchSender
 from dsm_native.scale._batch_sizes import ENTRIES_MAX, Capacity, Demand
-from dsm_native.scale._batches import BATCH_BYTES, CALL, CALLS_S, Failure, decode_runs
+from dsm_native.scale._batches import BATCH_BYTES, CALL, CALLS_S, Failure, decode_portions
 from dsm_native.scale._dask_attempts import POLL_S
 from dsm_native.scale._host_batches import CALLS_OVERRUN_S, BatchReply
 from dsm_native.scale._session import Session
@@ -314,11 +314,11 @@ class CallQueue:
             self._sizes[batch.sender.task] = min(size, ENTRIES_MAX) if is_steady else 1
         self._requeue(unstarted)
         rest = iter(finished)
-        for run in decode_runs(encoded, batch.sender.form, -1):
-            if isinstance(run, Failure):
-                self._settle([next(rest)], Future.set_exception, [run.error])
+        for portion in decode_portions(encoded, batch.sender.form, -1):
+            if isinstance(portion, Failure):
+                self._settle([next(rest)], Future.set_exception, [portion.error])
             else:
-                self._settle([next(rest) for _ in run], Future.set_result, run)
+                self._settle([next(rest) for _ in portion], Future.set_result, portion)
 
     def _requeue(self, calls: list[CallFuture]) -> None:
         with self._changed:

@@ -20,7 +20,7 @@ from typing import Any
 
 from dsm_native._base.notes import wrap_stop_iteration
 from dsm_native._base.progress import Bar
-from dsm_native._native.tasks.worker_channel import GROUP_MAX
+from dsm_native._native.tasks.worker_channel import CHUNK_ITEMS_MAX
 from dsm_native._tasks.scheduling.chunk_input import are_stored, preserve_items
 from dsm_native._tasks.scheduling.maps import rows_of
 from dsm_native._tasks.shipping.functions import has_state
@@ -68,7 +68,7 @@ class ExecutorMap:
         self._batch_max = 1 if chunksize == 1 else ENTRIES_MAX
         capacity.refresh()
         size = min(self.total // (CHUNKS_PER_SLOT * capacity.slots), CHUNKSIZE_MAX)
-        self._size = size = min(chunksize, GROUP_MAX) or size or 1
+        self._size = size = min(chunksize, CHUNK_ITEMS_MAX) or size or 1
         create = partial(BatchSender, session, function, is_star=is_star, is_of_executor=True)
         self._senders: deque[BatchSender] = deque()  # of the current stream, and of the next one
         is_whole = chunksize > 1 and is_mutable(function)
@@ -181,15 +181,17 @@ class ExecutorMap:
             self._feed(read // self._size)
             stream = self._streams[0]
             try:
-                run = stream.take_run(deadline, None)
+                portion = stream.take_portion(deadline, None)
             except multiprocessing.TimeoutError:
                 raise TimeoutError from None
-            if run is None:
+            if portion is None:
                 self._streams.popleft()
-            elif isinstance(run, Failure):
-                raise wrap_stop_iteration(run.error)
+            elif isinstance(portion, Failure):
+                raise wrap_stop_iteration(portion.error)
             else:
-                results = run if stream.form.layout == SINGLE else [*chain.from_iterable(run)]
+                results = (
+                    portion if stream.form.layout == SINGLE else [*chain.from_iterable(portion)]
+                )
                 if len(results) <= self._size:  # the hosts work while the program does
                     self._feed((read + len(results)) // self._size)
                 return results

@@ -22,7 +22,7 @@ from typing import Any
 
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.worker_channel import MISSING, Function, MapResults, Outcome, Supply
-from dsm_native._tasks.scheduling.maps import each_of, submit_all, submit_group
+from dsm_native._tasks.scheduling.maps import each_of, submit_all, submit_chunk
 from dsm_native._tasks.scheduling.submitter import Submitter
 from dsm_native._tasks.shipping.packing import unpack
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
@@ -157,7 +157,7 @@ class _Run:
 
     def run_map(self, entries: Sequence[Any]) -> list[Any]:
         submitter, items, has_interim = self._submitter, entries, bool(self._batch.interim)
-        if self._batch.revisions:  # as plain data, so that the entries still travel in groups
+        if self._batch.revisions:  # as plain data, so that the entries are still pickled together
             revisions = pickle.dumps(self._batch.revisions)
             items = [[revisions, entry] for entry in entries]
         self.maps = [results := MapResults(submitter, submitter.width, wrapped=True)]
@@ -215,8 +215,8 @@ class _Run:
             for encoded, count in wave:
                 reach = 0 if continues else count  # of a failure
                 results = MapResults(submitter, 1, wrapped=True, whole=True, stop_within=reach)
-                group = self._batch.revisions, encoded
-                self.maps.append(submit_group(submitter, self._function, results, group, count))
+                chunk = self._batch.revisions, encoded
+                self.maps.append(submit_chunk(submitter, self._function, results, chunk, count))
             self._wait_until(lambda: not any(results.missing for results in self.maps))
             self._entry_ns = int((time.monotonic() - started) * 1e9)
             for results in self.maps:

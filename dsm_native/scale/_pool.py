@@ -17,7 +17,7 @@ from dsm_native._cluster.pools.base import BasePool, Call, Callback, Callbacks, 
 from dsm_native._cluster.pools.results import AsyncResult, count_known
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
-from dsm_native._native.tasks.worker_channel import GROUP_MAX
+from dsm_native._native.tasks.worker_channel import CHUNK_ITEMS_MAX
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.shipping.functions import has_state
 from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
@@ -187,7 +187,7 @@ class HostsPool(BasePool[StreamIterator]):
         self._check_running()  # reading the input may have taken long
         layout = SINGLE if size == 1 else TIMED if self._session.is_timed or returns else LISTED
         count = _count_items(items)  # 0 for an iterator
-        size = min(size, GROUP_MAX) if layout == TIMED else size
+        size = min(size, CHUNK_ITEMS_MAX) if layout == TIMED else size
         sender = BatchSender(self._session, func, layout, size, is_star, bool(returns))
         self._capacity.refresh()
         stream = Stream(sender, self._capacity, total=-(-count // size), **options)
@@ -275,11 +275,11 @@ def _collect(
     failure = None
     try:
         with progress as advance:
-            while (run := stream.take_run(None, advance)) is not None:
-                if isinstance(run, Failure):
-                    failure = failure or run
+            while (portion := stream.take_portion(None, advance)) is not None:
+                if isinstance(portion, Failure):
+                    failure = failure or portion
                 elif failure is None:
-                    results.extend(chain.from_iterable(run) if is_chunked else run)
+                    results.extend(chain.from_iterable(portion) if is_chunked else portion)
     except BaseException as error:  # such as KeyboardInterrupt
         stream.stop(error)
         raise

@@ -40,9 +40,9 @@ from dsm_native.scale._batches import (
     SINGLE,
     TIMED,
     Failure,
-    Run,
+    Portion,
     count_chunks,
-    decode_runs,
+    decode_portions,
 )
 from dsm_native.scale._host_batches import BatchReply
 from dsm_native.scale._messages import NUMBERS
@@ -52,17 +52,17 @@ FILL_S = 0.2  # after which an incomplete batch is sent
 TICK_CHUNKS_MIN = 20  # an input that yields fewer per tick is not waited for
 FEED_CHUNKS_MAX = 4 * ENTRIES_MAX  # in one list of `_unsent`, whose rest each batch copies
 UNREAD_BYTES_PER_SLOT = 4 * BATCH_BYTES
-RUN_BYTES, RESULT_BYTES = 1 << 16, 64  # that an unread run and result count as, besides their data
+PORTION_BYTES, RESULT_BYTES = 1 << 16, 64  # that each counts as while unread, besides its data
 Advance = Callable[[int], None]
 
 
 class Stream:
-    """Runs the chunks of an input, and provides their results in runs.
+    """Runs the chunks of an input, and provides their results in portions.
 
     Args:
         sender: The map's function and session.
         capacity: That of the pool.
-        is_ordered: False to provide the runs as they arrive.
+        is_ordered: False to provide the portions as they arrive.
         buffersize: The most chunks that are taken and not yet read, or 0.
         block: A failure skips the later unsent chunks of its block of this many. They yield None.
         total: The expected number of chunks, or 0.
@@ -90,7 +90,7 @@ class Stream:
         self._is_ordered, self._buffersize, self._block = is_ordered, buffersize, block
         self.form, self._stops_at_loss = sender.form, stops_at_loss
         self._last_chunk = -1, 0  # the number and the length of a chunk that is shorter
-        self._unreported = 0  # finished items that `take_run` has not passed to `advance`
+        self._unreported = 0  # finished items that `take_portion` has not passed to `advance`
         self._changed = threading.Condition()
         self._fresh: list[Any] = []
         self._unsent: list[tuple[int, Sequence[Any]]] = []  # a heap, by the first chunk's number
@@ -99,7 +99,7 @@ class Stream:
             Future[BatchReply], tuple[Host | None, float]
         ] = {}  # with their start times
         self._replied: deque[Future[BatchReply]] = deque()
-        self._finished: dict[int, tuple[Run, int]] = {}  # with their bytes, by place in the output
+        self._finished: dict[int, tuple[Portion, int]] = {}  # with their bytes, by output position
         self._first_failures: dict[int, int] = {}  # by block
         # The numbers of chunks that have left `_fresh`, have finished, have left `_finished`, and
         # have been read.
@@ -360,40 +360,40 @@ class Stream:
         outcomes, decoded, offset = iter(reply.outcomes), [], 0
         for count, has_run in reply.spans:
             taken = list(islice(outcomes, count * has_run))
-            decoded.append(decode_runs(taken, self.form, start + offset))
+            decoded.append(decode_portions(taken, self.form, start + offset))
             offset += count
         offset = 0
         with self._changed:
             self._batch_count -= 1
             self._sizes.adapt(reply)
-            for (count, has_run), runs in zip(reply.spans, decoded, strict=True):
+            for (count, has_run), portions in zip(reply.spans, decoded, strict=True):
                 if has_run:
-                    self._finish(start + offset, runs, reply.size // len(reply.outcomes))
+                    self._finish(start + offset, portions, reply.size // len(reply.outcomes))
                 else:
                     heapq.heappush(self._unsent, (start + offset, entries[offset : offset + count]))
                 offset += count
         reply.outcomes = []  # the engine may retain its future for a while
 
     def _finish(
-        self, start: int, runs: list[Run], bytes_each: int = 0, is_of_input: bool = False
+        self, start: int, portions: list[Portion], bytes_each: int = 0, is_of_input: bool = False
     ) -> None:
-        for run in runs:
-            count = count_chunks(run)
+        for portion in portions:
+            count = count_chunks(portion)
             if not is_of_input:
                 self._unreported += self._count_items(start, count)
-                if isinstance(run, Failure):
-                    run = self._place_failure(start, run)  # noqa: PLW2901
-            if isinstance(run, Failure) and self._block > 1:
+                if isinstance(portion, Failure):
+                    portion = self._place_failure(start, portion)  # noqa: PLW2901
+            if isinstance(portion, Failure) and self._block > 1:
                 self._first_failures.setdefault(start // self._block, start)
             if self._is_wanted:
-                size = RUN_BYTES + count * (RESULT_BYTES + bytes_each)
-                self._finished[start if self._is_ordered else self._arrived] = run, size
+                size = PORTION_BYTES + count * (RESULT_BYTES + bytes_each)
+                self._finished[start if self._is_ordered else self._arrived] = portion, size
                 self._unread_bytes += size
             start, self._arrived = start + count, self._arrived + count
         self._changed.notify_all()
 
-    def _place_failure(self, start: int, failure: Failure) -> Run:
-        """Return the run for failed chunks. Their exception may take the place of each item."""
+    def _place_failure(self, start: int, failure: Failure) -> Portion:
+        """Return the portion for failed chunks. Their exception may replace each item."""
         error, numbers = failure.error, range(start, start + failure.length)
         if self.form.returns_exceptions:
             if self.form.layout == SINGLE:
@@ -405,33 +405,34 @@ class Stream:
 
     # ---- the reader and the pool -----------------------------------------------------------------
 
-    def take_run(self, deadline: float | None, advance: Advance | None) -> Run | None:
+    def take_portion(self, deadline: float | None, advance: Advance | None) -> Portion | None:
         """Return the next results, the failure of one chunk, or None at the end.
 
         `advance` gets the numbers of items that finish meanwhile.
         """
         while advance is not None:
             with self._changed:
-                self._await_run(deadline, lambda: self._unreported > 0)
+                self._await_portion(deadline, lambda: self._unreported > 0)
                 count, self._unreported = self._unreported, 0
                 is_ready = self._provided in self._finished or not count
             advance(count)
             if is_ready:
                 break
         with self._changed:
-            self._await_run(deadline, bool)
+            self._await_portion(deadline, bool)
             if self._provided not in self._finished:
                 return None
-            run, size = self._finished.pop(self._provided)
-            if isinstance(run, Failure) and run.length > 1:
-                self._finished[self._provided + 1] = Failure(run.error, run.length - 1), size
-                run, size = Failure(run.error), 0
-            self._provided += count_chunks(run)
+            portion, size = self._finished.pop(self._provided)
+            if isinstance(portion, Failure) and portion.length > 1:
+                rest = Failure(portion.error, portion.length - 1)
+                self._finished[self._provided + 1] = rest, size
+                portion, size = Failure(portion.error), 0
+            self._provided += count_chunks(portion)
             self._unread_bytes -= size
             self._changed.notify_all()
-            return run
+            return portion
 
-    def _await_run(self, deadline: float | None, is_due: Callable[[], bool]) -> None:
+    def _await_portion(self, deadline: float | None, is_due: Callable[[], bool]) -> None:
         while self._provided not in self._finished and not is_due():
             if not self._is_feeding and self._is_exhausted and self._provided == self._numbered:
                 return
@@ -441,7 +442,7 @@ class Stream:
                 raise multiprocessing.TimeoutError
 
     def note_read(self) -> None:
-        """Record that the program has read all runs that it has taken."""
+        """Record that the program has read all portions that it has taken."""
         if self._buffersize:
             with self._changed:
                 self._read = self._provided
@@ -527,15 +528,15 @@ class StreamIterator(IMapIterator):  # type: ignore[type-arg]
         try:
             if self._results:  # another thread has refilled them
                 return
-            if (run := self._stream.take_run(deadline, self._advance)) is None:
+            if (portion := self._stream.take_portion(deadline, self._advance)) is None:
                 self._progress.close()
                 raise StopIteration
-            if isinstance(run, Failure):
+            if isinstance(portion, Failure):
                 self._stream.note_read()
-                raise wrap_stop_iteration(run.error)
-            self._results.extend(run)
+                raise wrap_stop_iteration(portion.error)
+            self._results.extend(portion)
         finally:
-            run = None  # a cycle through the traceback would delay `__del__`
+            portion = None  # a cycle through the traceback would delay `__del__`
             self._refilling.release()
 
     def __del__(self) -> None:

@@ -16,7 +16,7 @@ from dsm_native._tools.cli.service import stop as stop_cluster
 
 DIFFERENCES = {
     "chooses_chunks": "It has an automatic size of chunks, which a `chunksize` of 0 also selects.",
-    "no_chunksize": "Each item is a task, and the batches are automatic.",
+    "no_chunksize": "Each item is a task, and the bundles are automatic.",
     "list": "It returns all results at once. It has no `buffersize`, and raises errors as is.",
     "unordered": "It yields the results as they arrive.",
     "input_thread": "As in the standard pool, a thread reads the input while the caller continues.",

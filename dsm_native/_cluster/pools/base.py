@@ -176,7 +176,7 @@ class BasePool(Generic[Results]):
         Args:
             func: The function.
             iterable: The items. It may be infinite.
-            chunksize: The number of items per chunk. Chunks are sent in batches, so quick calls
+            chunksize: The number of items per chunk. Chunks are sent in bundles, so quick calls
                 need no larger value.
             buffersize: The most chunks that are taken from the input and not yet read. The default
                 suffices to keep the workers busy.
@@ -206,7 +206,7 @@ class BasePool(Generic[Results]):
         Args:
             func: The function.
             iterable: The items. It may be infinite.
-            chunksize: The number of items per chunk. Chunks are sent in batches, so quick calls
+            chunksize: The number of items per chunk. Chunks are sent in bundles, so quick calls
                 need no larger value.
             buffersize: The most chunks that are taken from the input and not yet read. The default
                 suffices to keep the workers busy.

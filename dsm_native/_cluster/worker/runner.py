@@ -386,13 +386,13 @@ class TaskRunner:
         self.payloads.drop(Payloads.keys_of(codec, payload))
 
     def item_pickler(self, origin: Origin) -> ItemPickler:
-        """Return a pickler for the small results of a batch."""
+        """Return a pickler for the small results of a bundle."""
         return self._payloads_of(origin).item_pickler()
 
     def answer_later(self, *answer: Any) -> None:
         """Queue an answer until the mailbox has space, without blocking."""
         self._late.put(answer)
-        with self._starting_reply_thread:  # a second thread would reorder the answers of a batch
+        with self._starting_reply_thread:  # a second thread would reorder the answers of a bundle
             if self._reply_thread is None:
                 self._reply_thread = Thread(self._send_late_replies)
                 self._reply_thread.start()

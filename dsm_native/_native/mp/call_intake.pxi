@@ -121,7 +121,7 @@ cdef class Intake:
         if gauge.slowest_serial == call.serial and gauge.slowest_ns >= self.totals.slowest_ns:
             call.slowest_ns = gauge.slowest_ns
         call = self.calls.settle(call, is_early)
-        self.totals.chunks += 0 if call.is_piece else 1 + call.further_chunks
+        self.totals.chunks += 0 if call.is_interim else 1 + call.further_chunks
         call.paced_size = size if call.job.counts_result(size) else 0
         call.kind, call.blames_item = kind, True
         call.success = kind == DSM_CALL_RESULT or kind == DSM_CALL_EARLY_RESULT

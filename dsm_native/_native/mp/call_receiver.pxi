@@ -88,7 +88,7 @@ cdef class Receiver:
             if has_outcome:
                 self.jobs.hand_over(call, success, value)
             with cython.critical_section(self.calls):
-                if has_outcome and not call.is_piece:
+                if has_outcome and not call.is_interim:
                     job.accepted += 1 + call.further_chunks
                 if has_outcome and call.function is not None and job.failure is None:
                     job.finished += call.item_count - call.settled

@@ -1,8 +1,8 @@
 # The owner's unfinished calls: their slots, their messages, and their way into the ring.
 #
 # If a job returns its errors, its calls are isolated: each item has its own outcome. All but the
-# last arrive as pieces. A call is suspended if its remaining items need a new message, as after a
-# death. A piece then names it, and the thread that delivers this piece resumes it.
+# last arrive as interim ones. A call is suspended if its remaining items need a new message, as
+# after a death. An interim outcome then names it, and the thread that gets it resumes it.
 #
 #   I  each slot is either in `free_slots` or has a call in `by_slot`
 #   I  `pending_bytes` is the sum of the sizes of the calls that have a slot
@@ -37,10 +37,10 @@ cdef class PendingCall:
     cdef uint64_t slowest_ns  # its running time, if no call so far took longer
     cdef uint32_t slot
     cdef int losses
-    cdef Py_ssize_t settled     # the items of an isolated call that have arrived as pieces
-    cdef PendingCall suspended  # the call that the receiver of this piece must resume
+    cdef Py_ssize_t settled     # the items of an isolated call that have arrived as interim ones
+    cdef PendingCall suspended  # the call that the receiver of this outcome must resume
     cdef uint8_t kind           # of the record that has brought its outcome, or 0
-    cdef bint success, is_isolated, is_piece, is_suspended
+    cdef bint success, is_isolated, is_interim, is_suspended
     cdef bint is_uncut          # a bundle whose worker may start further chunks
     cdef bint is_split          # a message of several items has failed, so each gets its own
     cdef bint blames_item       # the error is not one of the whole job
@@ -49,10 +49,10 @@ cdef class PendingCall:
         # Returns the index under which the job accepts the next outcome.
         return self.first_item + self.settled if self.job.returns_errors else self.index
 
-    cdef PendingCall create_piece(self):
-        cdef PendingCall piece = PendingCall.__new__(PendingCall)
-        piece.job, piece.index, piece.is_piece = self.job, -1, True
-        return piece
+    cdef PendingCall create_interim(self):
+        cdef PendingCall interim = PendingCall.__new__(PendingCall)
+        interim.job, interim.index, interim.is_interim = self.job, -1, True
+        return interim
 
     cdef tuple describe(self):
         return name_function(self.function), self.first_item, self.item_count
@@ -243,14 +243,14 @@ cdef class CallTable(QueueEnd):
 
     # ---- calls that need another message ---------------------------------------------------------
 
-    cdef int suspend(self, PendingCall call, PendingCall piece) except -1:
-        call.serial, call.is_suspended, piece.suspended = 0, True, call
+    cdef int suspend(self, PendingCall call, PendingCall interim) except -1:
+        call.serial, call.is_suspended, interim.suspended = 0, True, call
         return 0
 
     cdef int resume_later(self, PendingCall call) except -1:
-        piece = call.create_piece()
-        self.suspend(call, piece)
-        return self.fail(piece, None)
+        interim = call.create_interim()
+        self.suspend(call, interim)
+        return self.fail(interim, None)
 
     cdef bint split(self, PendingCall call) except -1:
         # Returns whether the items of a failed message will be sent one by one.
@@ -261,17 +261,17 @@ cdef class CallTable(QueueEnd):
         return True
 
     cdef PendingCall settle(self, PendingCall call, bint is_early):
-        # Returns the arrival for the call's next outcome: a piece, or the finished call itself.
+        # Returns the arrival for the call's next outcome: an interim one, or the finished call.
         if not call.is_isolated or call.settled + 1 == call.item_count:
             self.vacate(call)
             return call
-        piece = call.create_piece()
-        piece.index, piece.function, piece.is_isolated = call.index, call.function, True
-        piece.first_item, piece.item_count = call.first_item + call.settled, 1
+        interim = call.create_interim()
+        interim.index, interim.function, interim.is_isolated = call.index, call.function, True
+        interim.first_item, interim.item_count = call.first_item + call.settled, 1
         call.settled, call.losses = call.settled + 1, 0
         if not is_early:
-            self.suspend(call, piece)
-        return piece
+            self.suspend(call, interim)
+        return interim
 
     # ---- memory ----------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ Modules:
     payload           large arguments and results
     completion        interrupt-safe completion of futures
     actor_calls       the steps that every call of an actor takes
-    item_pickles      pickles of the small items of a batch
+    item_pickles      pickles of the small items of a bundle
     sigterm           the signal handler of workers and actors
     lending           a client's redirected output, for workers to write to
     task_lock         the lock that makes these steps atomic without the GIL

@@ -1,4 +1,4 @@
-# The calls of item_pickles.pyx that both ends of a batch make for each item.
+# The calls of item_pickles.pyx that both ends of a bundle make for each item.
 
 cdef class _Table:
     cdef list definitions
@@ -31,7 +31,7 @@ cdef class ItemPickler:
     cdef Py_ssize_t write_similar(self, value, unsigned char *buffer) except -1
     cdef bytes try_dump(self, value)
     cdef bint encode_table(self) except -1
-    cdef bytes pickle_group(self, list values)
+    cdef bytes pickle_chunk(self, list values)
     cdef bytes pickled(self, value)
 
 

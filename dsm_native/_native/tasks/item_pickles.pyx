@@ -1,4 +1,4 @@
-# Pickles the small items and results of a batch one by one, and their classes only once.
+# Pickles the small items and results of a bundle one by one, and their classes only once.
 #
 # A pickle refers to each class by its index in a table. The table is pickled like any other value
 # of a task, so the script's classes are sent by value. Pickles share no other object.
@@ -25,7 +25,7 @@ cdef enum:
     OBJECTS_MAX = 1024   # in one pickle
     REFUSALS_MAX = 4     # in a row, after which only one value in RETRY_INTERVAL is tried
     RETRY_INTERVAL = 64
-    SAMPLE_ITEMS = 8     # of the first group, which fill the table
+    SAMPLE_ITEMS = 8     # of the first chunk, which fill the table
     ALONE_DEFINITIONS_MAX = 8
 
 cdef bytes CALL_MARK = b"!"
@@ -178,23 +178,23 @@ cdef class ItemPickler:
             self.encoded_count = len(self.table.definitions)
         return True
 
-    def dump_group(self, list values):
+    def dump_chunk(self, list values):
         """Return an object that unpickles as the list, or None to use the general pickler."""
         try:
             data = self.table.record_of(values, True)
             if data is None and not self.is_sampled:
                 self.is_sampled = True
-                self.pickle_group(values[:SAMPLE_ITEMS])
+                self.pickle_chunk(values[:SAMPLE_ITEMS])
                 data = self.table.record_of(values, True)
             # Without classes of the script, the general pickler is the faster one.
             if data is None and any([
                     str(one.__module__).endswith("main__") for one in self.table.definitions]):
-                data = self.pickle_group(values)
+                data = self.pickle_chunk(values)
         except Exception:
             return None
-        return None if data is None else _Group(self.table.definitions[:], data)
+        return None if data is None else _Chunk(self.table.definitions[:], data)
 
-    cdef bytes pickle_group(self, list values):
+    cdef bytes pickle_chunk(self, list values):
         file = BytesIO()
         pickler = _Pickler(file, 5)
         pickler.persistent_id = self.table.identify
@@ -230,15 +230,15 @@ class Unsent:
         self.error = error
 
 
-class _Group:
+class _Chunk:
     def __init__(self, definitions, data):
         self.arguments = definitions, data
 
     def __reduce__(self):
-        return load_group, self.arguments
+        return load_with_table, self.arguments
 
 
-def load_group(definitions, bytes data, *buffers):
+def load_with_table(definitions, bytes data, *buffers):
     """Return the value of a pickle that refers to a table. The table may be pickled too."""
     table = load_pickle(definitions) if type(definitions) is bytes else definitions
     return load_indexed(data, table, buffers) if buffers else unpickle(data, len(data), table)

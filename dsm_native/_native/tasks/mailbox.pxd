@@ -24,13 +24,13 @@ cdef extern from "mem/space.h" nogil:
         dsm_atomic_u32 changes
         dsm_atomic_u32 map_items
         dsm_atomic_u32 map_done
-    ctypedef struct dsm_batch_shm:
+    ctypedef struct dsm_bundle_shm:
         dsm_atomic_u64 progress
         dsm_atomic_u64 item_ns
     ctypedef struct dsm_mailbox_shm:
         dsm_atomic_u64 session
         dsm_attempt_shm attempts[256]
-        dsm_batch_shm batches[256]
+        dsm_bundle_shm bundles[256]
         dsm_mailbox_ring_shm to_node
         dsm_mailbox_ring_shm to_sender
     ctypedef struct dsm_worker_shm:
@@ -128,7 +128,7 @@ cdef enum:
     RECORD_FORGET = 6    # sender to node: the function is no longer used
     RECORD_SETTING = 7   # sender to node: module path
     RECORD_HELLO = 8     # as RECORD_SETTING, but starts a session and voids earlier functions
-    RECORD_DEFINITIONS = 9  # node to sender: the classes of a batch's next pickled results
+    RECORD_DEFINITIONS = 9  # node to sender: the classes of a bundle's next pickled results
     RECORD_DECLINED = 10  # node to sender: not claimed, because another task endangers it here
     RECORD_LOST = 11     # node to sender: the deputy that ran the task has exited
     RECORD_ENDED = 255   # never sent: marks a task that failed with an engine error
@@ -151,7 +151,7 @@ cdef enum:
     PAYLOAD_CALL_ARRAYS = 36  # arrays in a region, and a pickle of the rest of the call
     PAYLOAD_RECORD = 37  # an item of built-in types (record_codec.pyx)
     PAYLOAD_ITEM_PICKLE = 38  # an item whose classes are sent separately (item_pickles.pyx)
-    PAYLOAD_BATCH = 39   # several items of a map (batch_format.pxi)
+    PAYLOAD_BUNDLE = 39   # several items of a map (bundle_format.pxi)
     PLAIN_BYTES_MAX = 16384
 
 cdef bint is_plain(Handle handle, object value)

@@ -186,8 +186,8 @@ cdef class Mailbox:
                                         dsm_attempt_serial(&box.attempts[slot]))
                 started += dsm_attempt_phase_of(word) > DSM_ATTEMPT_QUEUED
                 queued += dsm_attempt_phase_of(word) == DSM_ATTEMPT_QUEUED
-                # A batch's attempt counts as one of its items (batch_format.pxi).
-                word = dsm_load_relaxed_u64(&box.batches[slot].progress)
+                # A bundle's attempt counts as one of its items (bundle_format.pxi).
+                word = dsm_load_relaxed_u64(&box.bundles[slot].progress)
                 queued += max(<int>(word & 0xFFFFF) - max(<int>(word >> 20 & 0xFFFFF), 1), 0)
         return (dsm_load_relaxed_u64(&worker.done), dsm_load_relaxed_u64(&worker.busy_ns) * 1e-9,
                 queued, started)

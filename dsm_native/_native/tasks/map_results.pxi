@@ -5,13 +5,13 @@ cdef enum:
     AHEAD_ITEMS_MAX = 16384  # per node
     AHEAD_BYTES_MAX = 1 << 25
     SMALL_CHUNK = 8        # a sequence with larger chunks streams only its scalars
-    REPEATS_AHEAD = 8      # groups per node that an iterator admits if their buffers are stored
+    REPEATS_AHEAD = 8      # chunks per node that an iterator admits if their buffers are stored
     RECORDS_UNCHECKED = 15  # of a sequence, between two checks of the clock and the limits
     UNPICKLERS_MAX = 256
     TAKEN_MAX = 4096       # results that stay in the list after they were taken
 
 AHEAD_BYTES = AHEAD_BYTES_MAX  # of the arguments of unfinished items and of unread results
-GROUP_MAX = BATCH_ITEMS_MAX
+CHUNK_ITEMS_MAX = BUNDLE_ITEMS_MAX
 ALL = 1 << 60
 MISSING = object()
 cdef object missing = MISSING
@@ -28,11 +28,11 @@ cdef class MapResults:
         submitter: The submitter, whose settings apply.
         nodes: The number of nodes that share the items.
         star: Whether each item holds the arguments of a call.
-        wrapped: Whether the task's function takes a `BatchRun`, not an item.
+        wrapped: Whether the task's function takes a `BundleRun`, not an item.
         prompt: Whether the caller uses each result as it arrives.
         ordered: False to return the results in the order of their arrival.
         stop_within: If not 0, a failure skips the later items of its block of this many items.
-        sliced: False to send each group as one batch.
+        sliced: False to send each chunk as one bundle.
         whole: Whether each chunk must run in order on one node.
         first: The index of the first item.
     """
@@ -206,7 +206,7 @@ cdef class MapResults:
     # ---- items that do not run or that return from a node --------------------------------------
 
     def stop(self, error):
-        """Fail the items of batches with this error, instead of sending them to a node."""
+        """Fail the items of bundles with this error, instead of sending them to a node."""
         cdef Outcome ending = Outcome.__new__(Outcome)
         ending.kind, ending.outcome = RECORD_ENDED, error
         if self.ending is None:
@@ -230,17 +230,17 @@ cdef class MapResults:
             self.put(at, outcome, 0)
         return end - index
 
-    cdef int requeue(self, Batch batch) except -1:
-        if batch.skip_unwanted():
-            batch.completed()
+    cdef int requeue(self, Bundle bundle) except -1:
+        if bundle.skip_unwanted():
+            bundle.completed()
             return 0
         if self.lane is not None:
-            self.lane.waiting.appendleft(batch)
+            self.lane.waiting.appendleft(bundle)
             self.backlog.lanes[self.lane] = None
-        elif batch.depth:
-            self.backlog._nested[batch.depth].appendleft(batch)
+        elif bundle.depth:
+            self.backlog._nested[bundle.depth].appendleft(bundle)
         else:
-            self.backlog.common.appendleft(batch)
+            self.backlog.common.appendleft(bundle)
         return 0
 
     # ---- reading results -----------------------------------------------------------------------
@@ -360,19 +360,19 @@ cdef class Supply:
 
     Each iteration is one round. A round ends when the map has enough items ahead, and also
     periodically so that tasks are sent. Rounds over an iterator are short while few items are in
-    flight, because the next item may be slow or may even depend on an earlier result. A batch is
+    flight, because the next item may be slow or may even depend on an earlier result. A bundle is
     yielded with its first item, and grows in its queue until it is sent.
 
-    Small items join a stream. Any other item is a task of its own. In a wrapped map, it instead
-    starts a group that extends to the end of its chunk, which is pickled as one value. An
-    indivisible chunk is one group, which is never split.
+    Small items join a stream. Any other item is a task of its own. In a wrapped map, it is instead
+    pickled as one value with the rest of its chunk. An indivisible chunk is pickled completely, and
+    is never split.
 
     Args:
         function: The task's function.
         receiver: The map.
         items: The iterable.
         payloads: The encoder.
-        chunk: The most items in a group.
+        chunksize: The most items in a chunk.
         is_item_error: Returns whether an error from pickling is the outcome of its items.
         is_indivisible: Returns whether the items of a chunk must run on one copy.
     """
@@ -385,29 +385,29 @@ cdef class Supply:
     cdef ItemPickler pickler
     cdef object rest, payloads, is_item_error, is_indivisible
     cdef object chunks       # if not None, the items after the chunk that `rest` iterates over
-    cdef object singles      # items of a group that could not be pickled together
+    cdef object singles      # items of a chunk that could not be pickled together
     cdef Handle handle
-    cdef Batch growing
+    cdef Bundle growing
     cdef bint is_whole       # of the current chunk
     cdef bint is_stored      # whether reading an item runs no user code
-    cdef Py_ssize_t chunk, left, created_before, kept_count
+    cdef Py_ssize_t chunksize, left, created_before, kept_count
     cdef uint64_t end
 
     def __cinit__(self, Function function, MapResults receiver, items, payloads,
-                  Py_ssize_t chunk=1, is_item_error=None, is_indivisible=None):
+                  Py_ssize_t chunksize=1, is_item_error=None, is_indivisible=None):
         self.function, self.receiver, self.payloads = function, receiver, payloads
         self.surroundings = receiver.watch.encoded
         self.is_stored = type(items) is list or type(items) is range or type(items) is tuple
         self.rest, self.singles = iter(items), None
         self.handle, self.pickler = payloads._handle, payloads.item_pickler()
-        self.chunk, self.is_item_error = chunk, is_item_error
+        self.chunksize, self.is_item_error = chunksize, is_item_error
         self.more, self.kept_count, self.is_indivisible = True, -1, is_indivisible
         self.is_whole = receiver.flags & FLAG_WHOLE != 0
         # The program may change the list of a prompt map while it is read.
         is_flat = type(items) is range or (
-            chunk > 1 and type(items) is list and not receiver.flags & FLAG_PROMPT
+            chunksize > 1 and type(items) is list and not receiver.flags & FLAG_PROMPT
             and are_scalars(items))
-        if chunk > 1 and is_indivisible is not None and (self.is_whole or not is_flat):
+        if chunksize > 1 and is_indivisible is not None and (self.is_whole or not is_flat):
             self.chunks, self.rest = self.rest, iter(())
 
     def fill(self, queue):
@@ -445,11 +445,11 @@ cdef class Supply:
             unchecked -= 1
             self.left -= 1
             if self.singles is not None and self.singles:
-                task = self.group_of([self.singles.popleft()])
+                task = self.bundle_values([self.singles.popleft()])
                 continue
             value = next(self.rest, missing)
             if value is missing and self.chunks is not None:
-                values = list(islice(self.chunks, self.chunk))
+                values = list(islice(self.chunks, self.chunksize))
                 self.rest = iter(values)
                 self.is_whole = self.must_stay_whole(values)
                 value = next(self.rest, missing)
@@ -477,8 +477,10 @@ cdef class Supply:
                     unlock_tasks(&hold)
                 continue
             if self.receiver.flags & FLAG_WRAPPED:
-                count = self.chunk - (self.receiver.created - self.receiver.first) % self.chunk
-                task = self.group_of([value, *islice(self.rest, min(count, BATCH_ITEMS_MAX) - 1)])
+                count = self.chunksize - (
+                    (self.receiver.created - self.receiver.first) % self.chunksize)
+                task = self.bundle_values(
+                    [value, *islice(self.rest, min(count, BUNDLE_ITEMS_MAX) - 1)])
             else:
                 task = self.task_of(value)
             unchecked = 0
@@ -492,13 +494,13 @@ cdef class Supply:
         return True
 
     cdef object append_scalars(self, object value, Py_ssize_t more):
-        # Adds the value and up to `more` further ones to the growing batch, as long as they are
+        # Adds the value and up to `more` further ones to the growing bundle, as long as they are
         # small scalars. No Python code runs. Returns the value that it could not add, or MISSING.
         cdef Item item
-        cdef Batch batch = self.growing
-        if has_session(self.handle, &self.kept_count) or not batch.is_open:
+        cdef Bundle bundle = self.growing
+        if has_session(self.handle, &self.kept_count) or not bundle.is_open:
             return value
-        cdef Stream stream = batch.payloads
+        cdef Stream stream = bundle.payloads
         cdef Py_ssize_t count = 0, before = stream.length
         try:
             while stream.length < STREAM_BYTES_MAX:
@@ -512,12 +514,12 @@ cdef class Supply:
                 count += 1
                 value = next(self.rest, missing) if count <= more else missing
         finally:
-            batch.count += count
-            self.receiver.expect(batch, count, stream.length - before)
+            bundle.count += count
+            self.receiver.expect(bundle, count, stream.length - before)
         return value
 
     cdef inline object encode_small(self, object value, Item *item):
-        cdef bint alone = self.chunk <= SMALL_CHUNK or not self.is_stored
+        cdef bint alone = self.chunksize <= SMALL_CHUNK or not self.is_stored
         item.codec = 0
         if (self.is_whole or not self.receiver.is_sliced
                 or has_session(self.handle, &self.kept_count)):
@@ -531,42 +533,42 @@ cdef class Supply:
                 refer_to(item, PAYLOAD_ITEM_PICKLE, keep)
         return keep
 
-    cdef inline Batch append(self, Item *item):
-        # Adds an item to the growing batch. Returns that batch if it is new.
-        cdef Batch batch = self.growing, new = None
-        if (batch is None or not batch.is_open
-                or (<Stream>batch.payloads).length >= STREAM_BYTES_MAX):
-            batch = new = self.new_batch(None, 0, Stream.__new__(Stream))
-            batch.is_open, self.growing = True, batch
-        (<Stream>batch.payloads).append(item)
+    cdef inline Bundle append(self, Item *item):
+        # Adds an item to the growing bundle. Returns that bundle if it is new.
+        cdef Bundle bundle = self.growing, new = None
+        if (bundle is None or not bundle.is_open
+                or (<Stream>bundle.payloads).length >= STREAM_BYTES_MAX):
+            bundle = new = self.new_bundle(None, 0, Stream.__new__(Stream))
+            bundle.is_open, self.growing = True, bundle
+        (<Stream>bundle.payloads).append(item)
         if item.codec == PAYLOAD_ITEM_PICKLE:
-            (<Stream>batch.payloads).definitions = self.pickler.definitions
-        batch.count += 1
-        self.receiver.expect(batch, 1, ENTRY_HEAD_BYTES + item.length)
+            (<Stream>bundle.payloads).definitions = self.pickler.definitions
+        bundle.count += 1
+        self.receiver.expect(bundle, 1, ENTRY_HEAD_BYTES + item.length)
         return new
 
-    cdef Batch new_batch(self, body, uint8_t codec, payloads):
+    cdef Bundle new_bundle(self, body, uint8_t codec, payloads):
         cdef MapResults owner = self.receiver
-        cdef Batch batch = Batch.__new__(Batch, self.function, owner, owner.created, body, codec,
-                                         owner.retries, -1, owner.timeout)
-        batch.map, batch.payloads, batch.count = owner, payloads, 0
-        batch.is_whole, batch.surroundings, self.growing = self.is_whole, self.surroundings, None
-        return batch
+        cdef Bundle bundle = Bundle.__new__(Bundle, self.function, owner, owner.created, body,
+                                            codec, owner.retries, -1, owner.timeout)
+        bundle.map, bundle.payloads, bundle.count = owner, payloads, 0
+        bundle.is_whole, bundle.surroundings, self.growing = self.is_whole, self.surroundings, None
+        return bundle
 
-    cdef Batch group_of(self, list values, bint is_retry=False):
+    cdef Bundle bundle_values(self, list values, bint is_retry=False):
         cdef uint64_t started = dsm_os_monotonic_ns()
-        cdef Batch batch
+        cdef Bundle bundle
         try:
-            batch = self.group(values, len(values), True)
-            batch.cost_ns = dsm_os_monotonic_ns() - started
-            return batch
+            bundle = self.bundle_chunk(values, len(values), True)
+            bundle.cost_ns = dsm_os_monotonic_ns() - started
+            return bundle
         except Exception as error:
             if self.is_item_error is None or not self.is_item_error(error):
                 raise
             if len(values) == 1 or self.receiver.stop_within or is_retry:
                 self.fail(len(values), error)
             elif self.is_whole:
-                return self.group_of([self.sendable(value) for value in values], True)
+                return self.bundle_values([self.sendable(value) for value in values], True)
             else:
                 self.singles = deque(values)
         return None
@@ -582,7 +584,7 @@ cdef class Supply:
 
     cdef int fail(self, Py_ssize_t count, error) except -1:
         cdef Hold hold
-        cdef Batch failed = self.new_batch(None, 0, None)
+        cdef Bundle failed = self.new_bundle(None, 0, None)
         failed.count = count
         failed.end(error)
         lock_tasks(&hold)
@@ -600,10 +602,10 @@ cdef class Supply:
         encoded = None
         if not has_session(self.handle, &self.kept_count):
             encoded = self.payloads.encode_record(values)
-        return encoded or self.payloads.encode(self.pickler.dump_group(values) or values)
+        return encoded or self.payloads.encode(self.pickler.dump_chunk(values) or values)
 
-    cpdef Batch group(self, value, Py_ssize_t count, bint is_list=False):
-        """Return a batch of `count` items, which the value holds and which share its pickle."""
+    cpdef Bundle bundle_chunk(self, value, Py_ssize_t count, bint is_list=False):
+        """Return a bundle of `count` items, which the value holds and which share its pickle."""
         cdef Hold hold
         cdef uint64_t started = dsm_os_monotonic_ns()
         cdef Py_ssize_t before = self.payloads.new_bytes, sent = self.payloads.sent_bytes
@@ -614,16 +616,16 @@ cdef class Supply:
             sent = <Py_ssize_t>self.payloads.sent_bytes - sent
             weight = max(weight, min(sent, AHEAD_BYTES_MAX // (
                 REPEATS_AHEAD * <Py_ssize_t>self.receiver.nodes)))
-        cdef Batch batch = self.new_batch(body, codec, payloads)
-        batch.count, batch.cost_ns = count, dsm_os_monotonic_ns() - started
+        cdef Bundle bundle = self.new_bundle(body, codec, payloads)
+        bundle.count, bundle.cost_ns = count, dsm_os_monotonic_ns() - started
         lock_tasks(&hold)
         try:
-            self.receiver.expect(batch, count, weight)
+            self.receiver.expect(bundle, count, weight)
         finally:
             unlock_tasks(&hold)
-        # Each node needs a group in reserve, whatever its size.
+        # Each node needs a chunk in reserve, whatever its size.
         self.receiver.least = max(self.receiver.least, <Py_ssize_t>self.receiver.nodes * 2 * count)
-        return batch
+        return bundle
 
     cdef Task task_of(self, value):
         cdef Hold hold

@@ -76,7 +76,7 @@ def find_overloaded(list channels, set gone):
     cdef WorkerChannel channel, fullest = None
     cdef bint has_surplus = False, has_idle = False
     for channel in channels:
-        has_surplus = has_surplus or channel.in_flight > 1 or len(channel.batches) > 0
+        has_surplus = has_surplus or channel.in_flight > 1 or len(channel.bundles) > 0
         if not channel.incarnation or (gone and channel.node in gone):
             continue
         has_idle = has_idle or not (channel.in_flight or channel.is_on_same_task())

@@ -52,7 +52,7 @@ from dsm_native._native.tasks.task_lock import guard_class, guarded
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import CorruptError
 
-include "batch_format.pxi"
+include "bundle_format.pxi"
 include "process_state.pxi"
 
 
@@ -179,10 +179,10 @@ cdef class Task(Outcome):
     cdef uint32_t answered_by     # the incarnation of the process that replied, or 0
     cdef int slot
     cdef Py_ssize_t weight        # bytes stored for the task, if it belongs to a map
-    cdef readonly Py_ssize_t count  # of items; more than 1 only in a batch
-    cdef Py_ssize_t answered      # items of a batch in flight that have a reply
+    cdef readonly Py_ssize_t count  # of items; more than 1 only in a bundle
+    cdef Py_ssize_t answered      # items of a bundle in flight that have a reply
     cdef bint is_settled          # whether its map has the outcomes of all its items
-    cdef public object siblings   # a deque to which the pieces of a batch are appended, or None
+    cdef public object siblings   # a deque to which the parts of a bundle are appended, or None
 
     def __cinit__(self, Function function, object receiver, Py_ssize_t index, object body,
                   uint8_t codec, int retries, int node, double timeout):
@@ -231,7 +231,7 @@ cdef class WorkerChannel(Mailbox):
     cdef tuple surroundings       # those that the node has for the next task
     cdef list surplus             # numbers of functions that the node must still drop
     cdef readonly int in_flight
-    cdef readonly list batches    # the tasks in flight that are batches
+    cdef readonly list bundles    # the tasks in flight that are bundles
     cdef readonly uint32_t incarnation  # of the node's process, or 0 if there is none
     cdef readonly uint32_t pid          # of the node's process
     cdef int sender
@@ -295,8 +295,9 @@ cdef class WorkerChannel(Mailbox):
         """Whether the node's process still reads this channel. False after corruption."""
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        for batch in self.batches:
-            if not belongs_to(dsm_load_acquire_u64(self.progress_of(batch)), (<Batch>batch).serial):
+        for bundle in self.bundles:
+            if not belongs_to(dsm_load_acquire_u64(self.progress_of(bundle)),
+                              (<Bundle>bundle).serial):
                 return False
         return bool(dsm_sender_valid(&call, self.node, self.incarnation))
 
@@ -320,7 +321,7 @@ cdef class WorkerChannel(Mailbox):
         self.known, self.surroundings = set(), None
         self.surplus = []
         self.notices = deque()
-        self.batches = []
+        self.bundles = []
         self.in_flight = self.timed = 0
         self.done_then = NEVER
         self.window = 2
@@ -329,9 +330,9 @@ cdef class WorkerChannel(Mailbox):
             self.free[slot] = <uint8_t>(DSM_MAILBOX_SLOTS - 1 - slot)
 
     cdef void release(self, Task task):
-        if type(task) is Batch:
-            dsm_store_relaxed_u64(self.progress_of(<Batch>task), 0)
-            self.batches.remove(task)
+        if type(task) is Bundle:
+            dsm_store_relaxed_u64(self.progress_of(<Bundle>task), 0)
+            self.bundles.remove(task)
         dsm_attempt_release(self.attempt_of(task))
         self.tasks[task.slot] = None
         self.free[self.free_count] = <uint8_t>task.slot
@@ -362,7 +363,7 @@ cdef class WorkerChannel(Mailbox):
         cdef dsm_status status
         cdef Function function = task.function
         cdef int slot
-        cdef Batch batch = task if type(task) is Batch else None
+        cdef Bundle bundle = task if type(task) is Bundle else None
         if task.surroundings is not self.surroundings:
             record.kind, record.codec = RECORD_SETTING, task.surroundings[1]
             record.slot = record.depth = record.function = record.serial = 0
@@ -383,18 +384,18 @@ cdef class WorkerChannel(Mailbox):
         record.depth = task.depth
         record.function = function.number
         body = task.body
-        if batch is not None:
-            batch.serial = increment(&serials)  # an earlier attempt may have had other items
-            record.codec, body = PAYLOAD_BATCH, batch.record()
+        if bundle is not None:
+            bundle.serial = increment(&serials)  # an earlier attempt may have had other items
+            record.codec, body = PAYLOAD_BUNDLE, bundle.record()
         record.serial = task.serial
         status = self.put(&box.to_node, at, &record, body)
         if status == DSM_OK:
-            if batch is not None:
-                dsm_store_relaxed_u64(&box.batches[slot].item_ns, 0)
-                dsm_store_relaxed_u64(&box.batches[slot].progress,
-                                      progress_word(batch.serial, 0, batch.count))
-                batch.is_open = False
-                self.batches.append(batch)
+            if bundle is not None:
+                dsm_store_relaxed_u64(&box.bundles[slot].item_ns, 0)
+                dsm_store_relaxed_u64(&box.bundles[slot].progress,
+                                      progress_word(bundle.serial, 0, bundle.count))
+                bundle.is_open = False
+                self.bundles.append(bundle)
             dsm_attempt_queue(&box.attempts[slot], task.serial)
             task.is_late = False
             self.free_count -= 1
@@ -444,24 +445,24 @@ cdef class WorkerChannel(Mailbox):
         first = at = dsm_mailbox_ring_tail(&box.to_node)
         while queue and self.in_flight < limit and self.free_count:
             front = task = queue[0]
-            if type(task) is Batch and task.receiver is not None:
-                if (<Batch>task).skip_unwanted():
+            if type(task) is Bundle and task.receiver is not None:
+                if (<Bundle>task).skip_unwanted():
                     skipped.append(task)
-                elif not task.depth and len(self.batches) >= BATCHES_MAX:
+                elif not task.depth and len(self.bundles) >= BUNDLES_MAX:
                     break
             if task.receiver is not None:
                 if task.is_deferred():
                     deferred = task
                     break
-                if type(task) is Batch:
-                    front = cut_front(<Batch>task)
+                if type(task) is Bundle:
+                    front = cut_front(<Bundle>task)
                 status = self.send_task(box, &at, front)
                 if status != DSM_OK:
                     if front is not task:
                         front.completed()
                     break
                 if front is not task:
-                    commit_front(<Batch>task, <Batch>front)
+                    commit_front(<Bundle>task, <Bundle>front)
                     continue
             queue.popleft()
         if at != first:
@@ -497,7 +498,7 @@ cdef class WorkerChannel(Mailbox):
     def take(self, arrived):
         """Append answered tasks to the deque, and (codec, payload) for unwanted replies.
 
-        The small results of a batch go to its map at once. Return the number of replies.
+        The small results of a bundle go to its map at once. Return the number of replies.
         """
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
@@ -509,13 +510,13 @@ cdef class WorkerChannel(Mailbox):
         try:
             return self.read_replies(box, arrived)
         finally:
-            if self.batches:
+            if self.bundles:
                 if dsm_mailbox_ring_head(&box.to_sender) - first >= DSM_MAILBOX_RING_BYTES // 4:
                     dsm_os_word_wake(<dsm_atomic_u32 *>&box.to_sender, 1)  # it may wait for space
-                for batch in self.batches[:]:
-                    # Finishing a batch can run a finalizer, during which replies are taken.
-                    if batch in self.batches:
-                        self.settle(batch)
+                for bundle in self.bundles[:]:
+                    # Finishing a bundle can run a finalizer, during which replies are taken.
+                    if bundle in self.bundles:
+                        self.settle(bundle)
             if collects:
                 PyGC_Enable()
 
@@ -542,10 +543,10 @@ cdef class WorkerChannel(Mailbox):
                 elif record.kind == RECORD_DECLINED or record.kind == RECORD_LOST:
                     self.notices.append((task, value))
                     self.wake_collector()
-                elif type(task) is Batch:
-                    (<Batch>task).receive(&record, value, arrived)
+                elif type(task) is Bundle:
+                    (<Bundle>task).receive(&record, value, arrived)
                     if record.codec == CODEC_INT64 and record.bytes == sizeof(int64_t):
-                        count += (<Batch>task).receive_integers(box, &record, &read)
+                        count += (<Bundle>task).receive_integers(box, &record, &read)
                         at = read
                 elif RECORD_RESULT <= record.kind <= RECORD_REFUSED:
                     task.answered_by = self.incarnation
@@ -561,37 +562,37 @@ cdef class WorkerChannel(Mailbox):
                 f"cannot receive results from node {self.node}: its mailbox is corrupt")
         return count
 
-    cdef inline dsm_atomic_u64 *progress_of(self, Batch batch) noexcept:
-        return &self.box().batches[batch.slot].progress
+    cdef inline dsm_atomic_u64 *progress_of(self, Bundle bundle) noexcept:
+        return &self.box().bundles[bundle.slot].progress
 
     cdef inline dsm_attempt_shm *attempt_of(self, Task task) noexcept:
         return &self.box().attempts[task.slot]
 
-    cdef int settle(self, Batch batch) except -1:
-        # Requeues the items that were cut off, and finishes the batch if all others have a reply.
+    cdef int settle(self, Bundle bundle) except -1:
+        # Requeues the items that were cut off, and finishes the bundle if all others have a reply.
         cdef dsm_mailbox_shm *box = self.box()
-        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(batch))
-        if belongs_to(word, batch.serial):
-            batch.requeue_from(max(end_of(word), batch.answered, 1))
-        if batch.answered and batch.receiver is not None:
-            batch.map.each_ns = dsm_load_relaxed_u64(&box.batches[batch.slot].item_ns)
-        if batch.answered >= batch.count:
-            batch.answered_by = self.incarnation
-            self.release(batch)
-            if batch.receiver is not None and not batch.is_settled:
-                batch.map.ahead_bytes -= batch.weight
-            batch.is_settled = True
-            batch.completed()
+        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(bundle))
+        if belongs_to(word, bundle.serial):
+            bundle.requeue_from(max(end_of(word), bundle.answered, 1))
+        if bundle.answered and bundle.receiver is not None:
+            bundle.map.each_ns = dsm_load_relaxed_u64(&box.bundles[bundle.slot].item_ns)
+        if bundle.answered >= bundle.count:
+            bundle.answered_by = self.incarnation
+            self.release(bundle)
+            if bundle.receiver is not None and not bundle.is_settled:
+                bundle.map.ahead_bytes -= bundle.weight
+            bundle.is_settled = True
+            bundle.completed()
         return 0
 
     def cut_short(self, Task task):
-        """Take back the unstarted items of a task, if it is a batch that this node has started."""
-        if type(task) is Batch and task in self.batches and self.has_started(task):
-            lower_end(self.progress_of(<Batch>task), task.serial, 0)
-            self.settle(<Batch>task)
+        """Take back the unstarted items of a task, if it is a bundle that this node has started."""
+        if type(task) is Bundle and task in self.bundles and self.has_started(task):
+            lower_end(self.progress_of(<Bundle>task), task.serial, 0)
+            self.settle(<Bundle>task)
 
     def share(self, list idle):
-        """Requeue half of a running batch's unstarted items, if that saves time.
+        """Requeue half of a running bundle's unstarted items, if that saves time.
 
         Args:
             idle: The channels of the idle nodes.
@@ -599,29 +600,29 @@ cdef class WorkerChannel(Mailbox):
         Returns:
             Whether items were requeued.
         """
-        cdef Batch batch
+        cdef Bundle bundle
         cdef uint64_t word, state, work_ns, now = dsm_os_monotonic_ns()
         cdef uint32_t unstarted
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
-        for batch in self.batches:
-            if batch.receiver is None or batch.is_whole:
+        for bundle in self.bundles:
+            if bundle.receiver is None or bundle.is_whole:
                 continue
-            if batch.map.lane is not None and not (<Lane?>batch.map.lane).can_use(idle):
+            if bundle.map.lane is not None and not (<Lane?>bundle.map.lane).can_use(idle):
                 continue
-            word = dsm_load_acquire_u64(self.progress_of(batch))
-            state = dsm_attempt_read(self.attempt_of(batch), batch.serial)
+            word = dsm_load_acquire_u64(self.progress_of(bundle))
+            state = dsm_attempt_read(self.attempt_of(bundle), bundle.serial)
             unstarted = end_of(word) - min(end_of(word), max(started_of(word), <uint32_t>1))
             if not unstarted or not (
                     DSM_ATTEMPT_QUEUED < dsm_attempt_phase_of(state) < DSM_ATTEMPT_RETURNED):
                 continue
             work_ns = now - min(now, dsm_attempt_time_of(state)) + unstarted * (
-                dsm_load_relaxed_u64(&box.batches[batch.slot].item_ns))
-            if work_ns > 2 * (BATCH_NS_MIN + batch.cost_ns):
-                lower_end(self.progress_of(batch), batch.serial,
+                dsm_load_relaxed_u64(&box.bundles[bundle.slot].item_ns))
+            if work_ns > 2 * (BUNDLE_NS_MIN + bundle.cost_ns):
+                lower_end(self.progress_of(bundle), bundle.serial,
                           end_of(word) - (unstarted + 1) // 2)
                 self.done_then = dsm_load_relaxed_u64(&self.worker().done)
-                self.settle(batch)
+                self.settle(bundle)
                 return True
         return False
 
@@ -737,25 +738,25 @@ cdef class WorkerChannel(Mailbox):
             return None
         # Only an intact record proves that the task has not started.
         cdef bint started = not dsm_attempt_revoke(self.attempt_of(task), task.serial)
-        if started and type(task) is Batch:
-            started = self.reduce_to_running(<Batch>task)
+        if started and type(task) is Bundle:
+            started = self.reduce_to_running(<Bundle>task)
         self.release(task)
         return started
 
-    cdef bint reduce_to_running(self, Batch batch) except -1:
-        # Removes the answered items of a dead node's batch. If an item is to blame for the exit,
-        # the batch is reduced to that item and the result is True. The first item answers for the
+    cdef bint reduce_to_running(self, Bundle bundle) except -1:
+        # Removes the answered items of a dead node's bundle. If an item is to blame for the exit,
+        # the bundle is reduced to that item and the result is True. The first item answers for the
         # time before it, as a single task does for its imports.
-        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(batch))
-        cdef bint is_running = not batch.answered or not belongs_to(word, batch.serial) or (
-            started_of(word) > batch.answered)
-        if batch.receiver is None:
+        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(bundle))
+        cdef bint is_running = not bundle.answered or not belongs_to(word, bundle.serial) or (
+            started_of(word) > bundle.answered)
+        if bundle.receiver is None:
             return False
-        cdef Py_ssize_t unanswered = started_of(word) - batch.answered
-        batch.drop_front(batch.answered)
-        batch.answered = 0
+        cdef Py_ssize_t unanswered = started_of(word) - bundle.answered
+        bundle.drop_front(bundle.answered)
+        bundle.answered = 0
         if is_running:
-            batch.requeue_from(max(unanswered, 1) if belongs_to(word, batch.serial) else 1)
+            bundle.requeue_from(max(unanswered, 1) if belongs_to(word, bundle.serial) else 1)
         return is_running
 
     def doom_overdue(self):
@@ -818,14 +819,14 @@ cdef object serial_of(Task task):
     return task.serial
 
 
-include "batches.pxi"
+include "bundles.pxi"
 include "lanes.pxi"
 include "map_results.pxi"
 include "rounds.pxi"
 
 guard_class(Outcome)
 guard_class(Task)
-guard_class(Batch)
+guard_class(Bundle)
 guard_class(Lane)
 guard_class(WorkerChannel, "serving")
 guard_class(Wakeup, "listen_first", "wait")

@@ -8,7 +8,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.mailbox import Mailbox
 
 @final
-class BatchRun:
+class BundleRun:
     @property
     def items(self) -> Any: ...
     def call_each(self, function: Callable[..., Any], items: list[Any] | None) -> None: ...

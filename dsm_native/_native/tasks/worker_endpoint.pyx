@@ -55,7 +55,7 @@ from dsm_native._native.tasks.payload import load_array
 from dsm_native._native.tasks.task_lock import guard_members
 from dsm_native.exceptions import CorruptError
 
-include "batch_format.pxi"
+include "bundle_format.pxi"
 include "output_pipes.pxi"
 include "process_state.pxi"
 
@@ -138,7 +138,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef ProcessState state      # after that call
     cdef bint is_adopting        # whether the main thread may be changing the surroundings
     cdef bint is_disturbed       # whether a task with those surroundings has changed them
-    cdef object last_batch       # the last task, if it was a batch with pickled items or results
+    cdef object last_bundle       # the last task, if it was a bundle with pickled items or results
     cdef uint32_t misses         # consecutive replies for which no caller came to wait
     cdef uint64_t started_ns     # of the latest task
     cdef int guests              # tasks in other threads
@@ -456,7 +456,7 @@ cdef class WorkerEndpoint(Mailbox):
             self.functions.pop(key, None)
             if self.set_up.pop(key, None) is not None:
                 self.served = None  # its variables no longer apply
-            self.replace_last_batch(None)
+            self.replace_last_bundle(None)
             return TAKEN
         if record.kind == RECORD_HELLO:
             self.forget_all(message.sender)
@@ -474,8 +474,8 @@ cdef class WorkerEndpoint(Mailbox):
         return 0
 
     @cython.critical_section
-    cdef object replace_last_batch(self, object batch):
-        previous, self.last_batch = self.last_batch, batch
+    cdef object replace_last_bundle(self, object bundle):
+        previous, self.last_bundle = self.last_bundle, bundle
         return previous
 
     def run_now(self, entry):
@@ -539,7 +539,7 @@ cdef class WorkerEndpoint(Mailbox):
         return 0
 
     cdef int restore(self, TaskMessage *message, object surroundings) except -1:
-        # Undoes the changes of a batch's earlier items, unless other tasks run meanwhile.
+        # Undoes the changes of a bundle's earlier items, unless other tasks run meanwhile.
         cdef Hold hold
         if message.is_guest:
             return 0
@@ -631,10 +631,10 @@ cdef class WorkerEndpoint(Mailbox):
                                    key_of(message.sender, message.record.function))
                 handle_ready(self.handle)
                 return self.account(started)
-            if message.record.codec == PAYLOAD_BATCH:
-                return run_batch(self, message, value, surroundings)
-            if self.last_batch is not None:
-                self.replace_last_batch(None)
+            if message.record.codec == PAYLOAD_BUNDLE:
+                return run_bundle(self, message, value, surroundings)
+            if self.last_bundle is not None:
+                self.replace_last_bundle(None)
             try:
                 self.run(message, value, surroundings)
             except KeyboardInterrupt:  # it may have prevented the reply; a second one is ignored
@@ -723,7 +723,7 @@ cdef class WorkerEndpoint(Mailbox):
         return listen(self.handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
 
 
-include "batch_run.pxi"
+include "bundle_run.pxi"
 
 guard_members(WorkerEndpoint, "deepest", "receive", "unwanted", "orphaned", "doom_orphan")
 

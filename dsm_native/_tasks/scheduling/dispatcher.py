@@ -1,7 +1,7 @@
 """Assigns queued tasks to nodes.
 
 Each node has a short window of outstanding tasks that keeps it busy. When a node is idle, tasks
-that another node has not started move to it, and so do the items of a batch. Other processes send
+that another node has not started move to it, and so do the items of a bundle. Other processes send
 tasks to the same nodes, and the dispatcher sees only whether those keep a node busy.
 """
 
@@ -136,7 +136,7 @@ class Dispatcher:
         return channel.in_flight, channel.node == self._own
 
     def balance(self) -> None:
-        """Move unstarted tasks, or else the unstarted end of a batch, to idle nodes."""
+        """Move unstarted tasks, or else the unstarted end of a bundle, to idle nodes."""
         fullest = find_overloaded(self._channels, self._backlog.gone)
         if fullest is None or self._backlog.common:
             return
@@ -145,14 +145,14 @@ class Dispatcher:
             fullest.reclaim(half, self._backlog.common)
         elif fullest.in_flight > 1 and any(map(_accepts_subtask, self._serving())):
             self._requeue([fullest], half)  # only `_feed_nested` wakes a waiting node
-        if self._backlog.common or self._share_batch(self._serving()):
+        if self._backlog.common or self._share_bundle(self._serving()):
             self.feed()
 
-    def _share_batch(self, serving: list[WorkerChannel]) -> bool:
-        """Requeue part of a running batch for an idle node. Return whether there was one."""
+    def _share_bundle(self, serving: list[WorkerChannel]) -> bool:
+        """Requeue part of a running bundle for an idle node. Return whether there was one."""
         others = self._own >= 0 or self._wakeup.others()
         idle = [one for one in serving if not one.in_flight and (not others or one.idle())]
-        return bool(idle) and any(busy.share(idle) for busy in self._channels if busy.batches)
+        return bool(idle) and any(busy.share(idle) for busy in self._channels if busy.bundles)
 
     def relieve(self) -> None:
         """Requeue tasks that are stuck on a busy node.

@@ -125,7 +125,7 @@ class ClusterExecutor(futures.Executor):
             iterables: One iterable per parameter of `fn`.
             timeout: Seconds from this call until the iterator raises TimeoutError.
             chunksize: The most items that are pickled together, and so may share objects. Small
-                items are batched in any case. With `buffersize`, an iterator has no chunks,
+                items are bundled in any case. With `buffersize`, an iterator has no chunks,
                 so it is refused if `fn` has state.
             buffersize: The most tasks that are submitted before their results are taken. They are
                 also limited to about 32 MiB. By default, the iterables are consumed at once.
@@ -136,19 +136,19 @@ class ClusterExecutor(futures.Executor):
         Raises:
             ValueError: If `chunksize` or `buffersize` is less than 1.
         """
-        chunk, bound = check_chunksize(chunksize), check_buffersize(buffersize)
+        size, bound = check_chunksize(chunksize), check_buffersize(buffersize)
         submitter, end = self._submitter, deadline_of(timeout)
         refuse_bound_generators(fn, iterables, is_importable)
         if bound:
-            results = buffered_results(submitter, fn, iterables, end, bound, chunk)
+            results = buffered_results(submitter, fn, iterables, end, bound, size)
             next(results)  # submits the first items
             return results
         submitter.check()
         items, star = rows_of(iterables)
-        if chunk > 1 and not are_stored(iterables):
-            items = preserve_items(items, chunk)
+        if size > 1 and not are_stored(iterables):
+            items = preserve_items(items, size)
         payloads = submitter.payloads.for_items(*iterables)
-        map_results = start_map(submitter, fn, items, star, chunk, payloads)
+        map_results = start_map(submitter, fn, items, star, size, payloads)
         return results_of(submitter, map_results, end)
 
     # ---- shutdown --------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Maps: many calls of one function, which run in batches (batch_format.pxi).
+"""Maps: many calls of one function, which run in bundles (bundle_format.pxi).
 
 A `Supply` serializes the items, and `MapResults` stores the results by index. This module has the
 three ways to wait for them: as a list, as an iterator and as a future. A map holds no reference to
@@ -19,7 +19,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks.worker_channel import (
     ALL,
-    GROUP_MAX,
+    CHUNK_ITEMS_MAX,
     MISSING,
     MapResults,
     Outcome,
@@ -37,7 +37,7 @@ from dsm_native._tasks.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
 
 if TYPE_CHECKING:
-    from dsm_native._native.tasks.worker_endpoint import BatchRun
+    from dsm_native._native.tasks.worker_endpoint import BundleRun
     from dsm_native._tasks.scheduling.scheduler import Scheduler
     from dsm_native._tasks.scheduling.submitter import Submitter
 
@@ -47,13 +47,13 @@ AHEAD_MIN, AHEAD_MAX = 2, 512  # items per node that are created ahead of the re
 
 
 class Chunked:
-    """The task function of a wrapped map. A node calls it once per batch, and not once per item."""
+    """The task function of a wrapped map. A node calls it once per bundle, not once per item."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function = function
 
-    def __call__(self, batch: BatchRun) -> None:
-        batch.call_each(self.function, batch.items)
+    def __call__(self, bundle: BundleRun) -> None:
+        bundle.call_each(self.function, bundle.items)
 
 
 def rows_of(iterables: tuple[Iterable[Any], ...]) -> tuple[Iterable[Any], bool]:
@@ -66,47 +66,47 @@ def start_map(
     function: Any,
     items: Iterable[Any],
     star: bool = False,
-    chunk: int = 1,
+    chunksize: int = 1,
     payloads: Any = None,
 ) -> MapResults:
     """Queue all items, and return the object that collects the results by index."""
     counted = submitter.settings.max_tasks_per_child is not None  # a chunk then counts as one task
-    wrapped = counted or chunk > 1
+    wrapped = counted or chunksize > 1
     entry = submitter.encode_function(Chunked(function) if wrapped else function, mapped=True)
-    whole = counted or (chunk > 1 and is_mutable(function))
+    whole = counted or (chunksize > 1 and is_mutable(function))
     map_results = MapResults(
         submitter, submitter.width, star=star, wrapped=wrapped, prompt=True, whole=whole
     )
     payloads = payloads or submitter.payloads
-    chunk_test = choose_chunk_test(whole, chunk)
+    chunk_test = choose_chunk_test(whole, chunksize)
     return submit_all(
-        submitter, Supply(entry, map_results, items, payloads, chunk, None, chunk_test)
+        submitter, Supply(entry, map_results, items, payloads, chunksize, None, chunk_test)
     )
 
 
-def choose_chunk_test(is_whole: bool, chunk: int) -> Callable[[list[Any]], bool]:
+def choose_chunk_test(is_whole: bool, chunksize: int) -> Callable[[list[Any]], bool]:
     """Return the function that decides whether the items of a chunk must run on one copy."""
 
     def is_indivisible(items: list[Any]) -> bool:
         if not (is_whole or share_mutable_object(items)):
             return False
-        if len(items) > GROUP_MAX:
+        if len(items) > CHUNK_ITEMS_MAX:
             raise UsageError(
                 f"cannot run a chunk of {len(items):,} items on one copy of the callable and of "
-                f"the objects that they share; pass a chunksize of at most {GROUP_MAX:,}"
+                f"the objects that they share; pass a chunksize of at most {CHUNK_ITEMS_MAX:,}"
             )
         return True
 
-    return is_indivisible if is_whole or chunk > GROUP_MAX else share_mutable_object
+    return is_indivisible if is_whole or chunksize > CHUNK_ITEMS_MAX else share_mutable_object
 
 
-def submit_group(
-    submitter: Submitter, function: Any, map_results: MapResults, group: Any, count: int
+def submit_chunk(
+    submitter: Submitter, function: Any, map_results: MapResults, chunk: Any, count: int
 ) -> MapResults:
-    """Queue `count` items of a wrapped map, which are all within the value `group`."""
+    """Queue `count` items of a wrapped map, which are all within the value `chunk`."""
     supply = Supply(submitter.prepare(function), map_results, (), submitter.payloads)
     try:
-        submitter.scheduler.submit((supply.group(group, count),))
+        submitter.scheduler.submit((supply.bundle_chunk(chunk, count),))
     except BaseException:
         submitter.scheduler.abandon(map_results)
         submitter.maps.discard(map_results)  # the task may not have been queued
@@ -151,7 +151,7 @@ def buffered_results(
     iterables: tuple[Iterable[Any], ...],
     end: float | None,
     size: int,
-    chunk: int = 1,
+    chunksize: int = 1,
 ) -> Iterator[Any]:
     """Submit `size` tasks and yield None. Then yield the results, with at most that many ahead.
 
@@ -173,22 +173,22 @@ def buffered_results(
 
     submitter.check()
     scheduler, independent = submitter.scheduler, until_future()
-    chunk = _choose_buffered_chunk(function, iterables, chunk)
-    whole = chunk > 1 or submitter.settings.max_tasks_per_child is not None
+    chunksize = _choose_buffered_chunksize(function, iterables, chunksize)
+    whole = chunksize > 1 or submitter.settings.max_tasks_per_child is not None
     encode = partial(submitter.encode_function, Chunked(function) if whole else function)
     encoded = encode()
     results = MapResults(
         submitter, submitter.width, star=star, wrapped=whole, prompt=True, whole=whole
     )
-    supply = Supply(encoded, results, independent, submitter.payloads, chunk)
-    results.least, results.unread_max = AHEAD_MIN * submitter.width * chunk, size * chunk
+    supply = Supply(encoded, results, independent, submitter.payloads, chunksize)
+    results.least, results.unread_max = AHEAD_MIN * submitter.width * chunksize, size * chunksize
 
     def refill() -> int:
         nonlocal encoded, supply
         if results.taken and supply.more and results.needs_items():
             previous, encoded = encoded, encode()
             if encoded is not previous:
-                supply = Supply(encoded, results, independent, submitter.payloads, chunk)
+                supply = Supply(encoded, results, independent, submitter.payloads, chunksize)
         while supply.more and results.needs_items():
             scheduler.submit(supply, submitter.lane)
             submitter.keep_alive()
@@ -196,7 +196,7 @@ def buffered_results(
 
     try:
         refill_at = refill()
-        if is_batched := bool(results.created or not dependent):
+        if is_bundled := bool(results.created or not dependent):
             yield None
         pop = submitter.pop_after_records(results)
         while results.taken < results.created:
@@ -213,17 +213,19 @@ def buffered_results(
     if dependent:
         rest = itertools.chain(dependent, items)
         singles = _dependent_results(submitter, function, rest if star else zip(rest), end, size)
-        if is_batched:
+        if is_bundled:
             next(singles)
         yield from singles
 
 
-def _choose_buffered_chunk(function: Any, iterables: tuple[Iterable[Any], ...], chunk: int) -> int:
+def _choose_buffered_chunksize(
+    function: Any, iterables: tuple[Iterable[Any], ...], chunksize: int
+) -> int:
     """Return the items per task. Reading a chunk of an iterator could exceed the buffer."""
-    if chunk == 1:
+    if chunksize == 1:
         return 1
     if are_stored(iterables):
-        return chunk if is_mutable(function) or has_sharing_chunk(iterables, chunk) else 1
+        return chunksize if is_mutable(function) or has_sharing_chunk(iterables, chunksize) else 1
     if is_mutable(function):
         raise UsageError(
             "cannot map an iterator with both chunksize and buffersize: the items of a chunk would "
@@ -235,7 +237,7 @@ def _choose_buffered_chunk(function: Any, iterables: tuple[Iterable[Any], ...], 
 def _dependent_results(
     submitter: Submitter, function: Any, rows: Iterable[Any], end: float | None, size: int
 ) -> Iterator[Any]:
-    """Like `buffered_results`, for items that wait for futures and so cannot join a batch."""
+    """Like `buffered_results`, for items that wait for futures and so cannot join a bundle."""
     calls = (submitter.submit(function, row, {}) for row in rows)
     waiting: deque[Future[Any]] = deque()
     try:

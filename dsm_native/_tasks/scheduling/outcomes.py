@@ -31,7 +31,7 @@ _CALLERS = {
     "runner.py",
     "worker_endpoint.pyx",
     "namespaces.py",
-    "batch_run.pxi",
+    "bundle_run.pxi",
     "item_pickles.pyx",
     "payloads.py",
     "record_codec.pyx",

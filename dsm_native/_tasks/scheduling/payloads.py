@@ -95,7 +95,7 @@ INLINE_BYTES = RECORD_BYTES_MAX - 2048  # a record's capacity, less the payload'
 _HEAD = struct.Struct("<HIQQ")
 _IS_COPIED = 1 << 31  # in the number of buffers: the decoded value refers to none of them
 _ALIGNMENT = 64
-_DEFINITIONS_BYTES_MAX = 12288  # they share a record with the items of a batch
+_DEFINITIONS_BYTES_MAX = 12288  # they share a record with the items of a bundle
 SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
 _READ_ONLY_MARK = f".{READ_ONLY}".encode()
 _SPILLED_MARK = ord("@")  # `in` finds an integer much faster than a bytes object
@@ -313,7 +313,7 @@ class Payloads:
         return self.pack(data, buffers, small, large, is_copied)
 
     def item_pickler(self) -> ItemPickler:
-        """Return a pickler for the small items of one map, or the small results of one batch."""
+        """Return a pickler for the small items of one map, or the small results of one bundle."""
         return ItemPickler(self._pickle_small_definitions, check_for)
 
     def _pickle_small_definitions(self, definitions: list[Any]) -> bytes | None:

@@ -325,7 +325,7 @@ class Scheduler:
         has_results, corrupt = take_replies(self.channels, self._arrived, BUSY_S)
         for node in corrupt:
             self.processes.kill(node)  # the replacement starts with an empty mailbox
-        if self._arrived:  # the small results of a batch have gone directly to its map
+        if self._arrived:  # the small results of a bundle have gone directly to its map
             has_results = True
             self._deliver()
         if self.dependencies.finished:
@@ -444,7 +444,7 @@ class Scheduler:
         busy = others and any(channel.in_flight for channel in self.channels)
         poll_often = busy or not checks_nodes or self._open_pending
         poll_often = poll_often or self.processes.waits_for_one()
-        poll_often = poll_often or any(one.is_polled or one.batches for one in self.channels)
+        poll_often = poll_often or any(one.is_polled or one.bundles for one in self.channels)
         return changes, 1 if poll_often else IDLE_SLICES
 
     def give_up(self, error: BaseException) -> None:

@@ -194,8 +194,8 @@ class Namespaces:
             return call
 
         call = restoring(function)
-        # A batch restores the state once for all of its items (batch_run.pxi).
-        call.dsm_run_batch = restoring(lambda batch: batch.call_each(function, None))
+        # A bundle restores the state once for all of its items (bundle_run.pxi).
+        call.dsm_run_bundle = restoring(lambda bundle: bundle.call_each(function, None))
         return call
 
     @contextlib.contextmanager

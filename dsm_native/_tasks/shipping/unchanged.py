@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from dsm_native._native import upstream
-from dsm_native._native.tasks.item_pickles import load_group
+from dsm_native._native.tasks.item_pickles import load_with_table
 from dsm_native._native.tasks.watch import Watch
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.record_codec import dump_call
@@ -226,12 +226,12 @@ def wrap_definitions(data: bytes) -> bytes:
 
 
 def prepare_table(data: bytes) -> tuple[Callable[..., Any], bytes]:
-    """For a pickled list of definitions, return a function like `load_group` and its table.
+    """For a pickled list of definitions, return a function like `load_with_table` and its table.
 
     Each task with an instance carries the table. Compression fits more of them into a mailbox.
     """
     if not _has_copies(data):
-        return load_group, data
+        return load_with_table, data
     return _load_instances, zlib.compress(data) if len(data) <= COMPRESSED_BYTES_MAX else data
 
 
@@ -249,7 +249,7 @@ def _load_definitions(data: bytes) -> Any:
 
 
 def _load_instances(table: bytes, *record: Any) -> Any:
-    return load_group(_load_definitions(table), *record)
+    return load_with_table(_load_definitions(table), *record)
 
 
 def _unpickle(data: bytes) -> Any:

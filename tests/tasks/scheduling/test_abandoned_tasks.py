@@ -274,14 +274,14 @@ def test_ctrl_c_inside_cancel_leaves_no_withdrawn_task_pending(shared, name, mon
     assert queued.cancelled()
 
 
-def test_definitions_in_the_reply_to_a_completed_batch_are_discarded(shared, name):
+def test_definitions_in_the_reply_to_a_completed_bundle_are_discarded(shared, name):
     scheduler, release = shared._get_scheduler(), shared.event(name)
 
     @dataclasses.dataclass
     class Local:
         was_set: bool
 
-    submitter, items = submitter_of(shared.executor()), [[]] * 3  # they stay in one batch
+    submitter, items = submitter_of(shared.executor()), [[]] * 3  # they stay in one bundle
     results = start_map(submitter, lambda _: Local(release.wait()), items, chunk=3)
     list_tasks = functools.partial(scheduler._cancellation._tasks_of, {results})
     eventually(lambda: any(map(scheduler.running, list_tasks())), "it runs")
@@ -293,7 +293,7 @@ def test_definitions_in_the_reply_to_a_completed_batch_are_discarded(shared, nam
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-def test_batch_may_finish_during_a_finalizer_of_the_previous_one(name):
+def test_bundle_may_finish_during_a_finalizer_of_the_previous_one(name):
     def finish_second():
         events[1].set()
         eventually(lambda: not scheduler.pump() and not maps[1].missing, "its reply is taken")
@@ -302,8 +302,8 @@ def test_batch_may_finish_during_a_finalizer_of_the_previous_one(name):
         scheduler, submitter = cluster._get_scheduler(), submitter_of(cluster.executor())
         events = cluster.event("first"), cluster.event("second")
         maps = [start_map(submitter, event.wait, [None]) for event in events]
-        eventually(lambda: len(scheduler.channels[0].batches) == 2, "both are sent")
-        first = scheduler.channels[0].batches[0]
+        eventually(lambda: len(scheduler.channels[0].bundles) == 2, "both are sent")
+        first = scheduler.channels[0].bundles[0]
         first.siblings = collections.deque()
         weakref.finalize(first.siblings, finish_second)
         events[0].set()

@@ -37,15 +37,15 @@ def await_nodes(cluster):
     return pids
 
 
-@pytest.mark.parametrize("is_batch", [False, True])
-def test_task_that_returns_just_before_its_kill_has_no_result(single, log, monkeypatch, is_batch):
+@pytest.mark.parametrize("is_bundle", [False, True])
+def test_task_that_returns_just_before_its_kill_has_no_result(single, log, monkeypatch, is_bundle):
     def withhold_kill(_node):
         note(log, "release", "late")
 
     await_nodes(single)
     monkeypatch.setattr(single._get_scheduler().processes, "kill", withhold_kill)
     pool = single.executor(**SHORT)
-    if is_batch:
+    if is_bundle:
         read = pool.map(partial(hold, log), ["late"]).__next__
     else:
         read = pool.submit(hold, log, "late").result
@@ -208,7 +208,7 @@ def test_placed_tasks_cannot_exceed_max_workers(shared):
         shared.executor(max_workers=1).at(node=0)
 
 
-def test_buffered_map_batches_within_its_bound_and_accepts_futures(shared):
+def test_buffered_map_bundles_within_its_bound_and_accepts_futures(shared):
     numbers, pool = iter(range(sys.maxsize)), shared.executor()
     for taken, result in zip(range(5000), pool.map(abs, numbers, buffersize=300), strict=False):
         assert result == taken

@@ -18,7 +18,7 @@ from types import SimpleNamespace
 import joblib
 import numpy as np
 import pytest
-from batch_items import TIMEOUT_S
+from bundle_items import TIMEOUT_S
 from processes import started
 
 import dsm_native as dsm

@@ -230,7 +230,7 @@ def test_items_that_are_records_keep_their_types_and_contents(shared):
         assert all(one.flags.writeable for one in results if type(one) is np.ndarray)
 
 
-def test_dates_in_a_batch_have_their_values_and_hashes(shared):
+def test_dates_in_a_bundle_have_their_values_and_hashes(shared):
     days = [*map(datetime.date.fromordinal, range(1, 3_652_059, 9973)), datetime.date.max]
     results = shared.map(lambda day: {day: day.toordinal()}, days)
     assert results == [{day: day.toordinal()} for day in days]
@@ -278,7 +278,7 @@ def test_the_traceback_of_a_bad_argument_starts_in_the_users_code(shared):
         assert re.findall(r", in (\S+)", str(error.__cause__)) == ["__setstate__"]
 
 
-def test_small_frames_and_series_are_intact_in_a_batch(shared):
+def test_small_frames_and_series_are_intact_in_a_bundle(shared):
     pandas = pytest.importorskip("pandas")
     frame = pandas.DataFrame({"number": range(30), "label": "a"}).rename_axis(columns="field")
     items = [*(row for _, row in frame.iterrows()), *(frame[start:] for start in range(30))]

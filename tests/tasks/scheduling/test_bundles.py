@@ -1,4 +1,4 @@
-"""Maps run in batches, and yet kills, timeouts, errors and progress refer to single items."""
+"""Maps run in bundles, and yet kills, timeouts, errors and progress refer to single items."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from functools import partial
 
 import joblib
 import pytest
-from batch_items import (
+from bundle_items import (
     COUNT,
     TIMEOUT_S,
     VICTIM,
@@ -40,7 +40,7 @@ def runs_in(log):
 
 
 def map_with(kind, cluster, function, items, **settings):
-    """Return the list of results from one of the interfaces that use batches."""
+    """Return the list of results from one of the interfaces that use bundles."""
     if kind == "cluster":
         return cluster.map(function, items, **settings)
     if kind == "executor":
@@ -127,12 +127,12 @@ def test_a_timeout_of_joblib_counts_for_one_call_and_names_it(shared):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_idle_nodes_take_the_unstarted_end_of_a_batch(shared, tmp_path, kind):
+def test_idle_nodes_take_the_unstarted_end_of_a_bundle(shared, tmp_path, kind):
     items = [(number,) for number in range(VICTIM + 200)]
     assert map_with(kind, shared, partial(meet, str(tmp_path)), items) == items
 
 
-def test_max_workers_shares_a_batch_among_its_nodes(shared, tmp_path):
+def test_max_workers_shares_a_bundle_among_its_nodes(shared, tmp_path):
     items = [(number,) for number in range(VICTIM + 200)]
     assert map_with("executor", shared, partial(meet, str(tmp_path)), items, max_workers=3) == items
 
@@ -297,14 +297,14 @@ sys.exit(number != 19_999)
 
 def test_a_stopped_caller_blocks_no_node_and_loses_nothing_to_a_kill(cluster):
     with started(STOPS_IN_A_MAP, cluster.name) as client:
-        os.waitpid(client.pid, os.WUNTRACED)  # its batches now fill the rings
+        os.waitpid(client.pid, os.WUNTRACED)  # its bundles now fill the rings
         pids = [cluster.submit(os.getpid, node=node).result(TIMEOUT_S) for node in range(3)]
         os.kill(pids[0], signal.SIGKILL)
         client.send_signal(signal.SIGCONT)
         assert client.wait(TIMEOUT_S) == 0
 
 
-def test_collector_that_takes_the_results_of_a_batch_wakes_the_caller(tmp_path, monkeypatch):
+def test_collector_that_takes_the_results_of_a_bundle_wakes_the_caller(tmp_path, monkeypatch):
     gate = tmp_path / "gate"
 
     def pass_gate(item):

@@ -1,4 +1,4 @@
-"""The functions of test_batches.py, in a module that a new node imports quickly."""
+"""The functions of test_bundles.py, in a module that a new node imports quickly."""
 
 import os
 import signal
@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 
 TIMEOUT_S = 90
-COUNT, VICTIM = 3000, 2000  # the victim follows enough quick items to be inside a large batch
+COUNT, VICTIM = 3000, 2000  # the victim follows enough quick items to be inside a large bundle
 
 
 def note(log, number):

@@ -1,12 +1,12 @@
-# The format of a batch, which both ends of a mailbox include.
+# The format of a bundle, which both ends of a mailbox include.
 #
-# A batch is one task that runs consecutive items of a map. Its record has a BatchHead, followed by
-# the items in one of two forms:
+# A bundle is one task that runs consecutive items of a map. Its record has a BundleHead, followed
+# by the items in one of two forms:
 #
 #   stream  The classes that its pickles refer to, then (codec, length, bytes) for each item.
-#   group   One ordinary payload with a list of items, of which the batch runs a range.
+#   chunk   One ordinary payload with a list of items, of which the bundle runs a range.
 #
-# Besides its attempt, the slot of a batch has a progress word and the measured time per item.
+# Besides its attempt, the slot of a bundle has a progress word and the measured time per item.
 #
 #   progress word = 1 (2 bits) | tag (22 bits of the serial) | started (20) | end (20)
 #
@@ -14,7 +14,7 @@
 #   I  either side may lower `end`, but not below `started` and not to 0. The sender then requeues
 #      the items from `end` on. One compare-and-swap thus decides where an item runs
 #   I  the node publishes one reply per item, in order, before it starts the next. After a kill, at
-#      most one item has started without a reply. The exception is a whole batch whose sender has
+#      most one item has started without a reply. The exception is a whole bundle whose sender has
 #      stopped reading. Its replies wait in the node, so that it holds up no other sender
 #   I  the node lowers `end` only before a reply, so the sender sees the change when it reads that
 from cpython.dict cimport PyDict_Next
@@ -24,8 +24,8 @@ from dsm_native._native.values.codec cimport CODEC_INT64, Encoded, decode_plain,
 from dsm_native._native.core cimport int64_t, uint16_t
 from dsm_native._native.tasks.item_pickles cimport ItemPickler, ItemUnpickler
 from dsm_native._native.tasks.mailbox cimport (
-    TASK_KILLABLE, TASK_MOVABLE, TASK_ONCE, RECORD_DECLINED, RECORD_LOST, dsm_batch_shm,
-    PAYLOAD_BATCH, PAYLOAD_ITEM_PICKLE, PAYLOAD_PLAIN_MAX,
+    TASK_KILLABLE, TASK_MOVABLE, TASK_ONCE, RECORD_DECLINED, RECORD_LOST, dsm_bundle_shm,
+    PAYLOAD_BUNDLE, PAYLOAD_ITEM_PICKLE, PAYLOAD_PLAIN_MAX,
     PAYLOAD_RECORD, RECORD_DEFINITIONS, dsm_atomic_u32, dsm_atomic_u64, dsm_mailbox_ring_append,
 )
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, decode_record, encode_record
@@ -58,27 +58,27 @@ cdef extern from "Python.h":
     Py_ssize_t Py_SIZE(PyObject *value)
 
 cdef enum:
-    BATCH_ITEMS_MAX = (1 << 20) - 1
-    BATCH_NS = 8000000  # how long a batch should run
-    REDO_SHARE = 20     # a group runs for this many times the cost of unpickling it, if it can
+    BUNDLE_ITEMS_MAX = (1 << 20) - 1
+    BUNDLE_NS = 8000000  # how long a bundle should run
+    REDO_SHARE = 20     # a chunk runs for this many times the cost of unpickling it, if it can
     ENTRY_HEAD_BYTES = 3
     SCALAR_LENGTH_MAX = 4000  # of a string, whose characters take up to four bytes
     BUILTIN_DEPTH_MAX = 16
 
-cdef enum:  # the flags of a batch
+cdef enum:  # the flags of a bundle
     FLAG_STAR = 1      # each item holds the arguments of a call
-    FLAG_WRAPPED = 2   # the task's function takes the BatchRun, not an item
+    FLAG_WRAPPED = 2   # the task's function takes the BundleRun, not an item
     FLAG_PROMPT = 4    # the caller uses each result as it arrives
-    FLAG_STOPS = 8     # the batch ends at its first failure
-    FLAG_WHOLE = 16    # the batch is split only by a failure or a kill
+    FLAG_STOPS = 8     # the bundle ends at its first failure
+    FLAG_WHOLE = 16    # the bundle is split only by a failure or a kill
     FLAG_TIMED = 32    # the items have a timeout
 
-cdef struct BatchHead:
-    uint64_t map                # the same for all batches of a map
+cdef struct BundleHead:
+    uint64_t map                # the same for all bundles of a map
     uint32_t count
-    uint32_t skip               # items of the group that precede the batch
+    uint32_t skip               # items of the chunk that precede the bundle
     uint16_t definitions_bytes  # of a stream
-    uint16_t codec              # of the group, or 0 for a stream
+    uint16_t codec              # of the chunk, or 0 for a stream
     uint32_t flags
 
 cdef object seen_key = _SEEN
@@ -93,11 +93,11 @@ cdef inline bint belongs_to(uint64_t word, uint64_t serial) noexcept:
 
 
 cdef inline uint32_t started_of(uint64_t word) noexcept:
-    return word >> 20 & BATCH_ITEMS_MAX
+    return word >> 20 & BUNDLE_ITEMS_MAX
 
 
 cdef inline uint32_t end_of(uint64_t word) noexcept:
-    return word & BATCH_ITEMS_MAX
+    return word & BUNDLE_ITEMS_MAX
 
 
 cdef inline void lower_end(dsm_atomic_u64 *progress, uint64_t serial, uint32_t end) noexcept:

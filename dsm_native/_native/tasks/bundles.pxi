@@ -1,15 +1,15 @@
-# The sender's side of batches (batch_format.pxi). worker_channel.pyx includes this file.
+# The sender's side of bundles (bundle_format.pxi). worker_channel.pyx includes this file.
 #
-# A queued batch may hold any number of items. Each node gets a piece from its front, sized by the
+# A queued bundle may hold any number of items. Each node gets a part from its front, sized by the
 # measured time per item. No method runs Python code or a garbage collection, so every item of a map
 # is in exactly one task at all times.
 cdef extern from "Python.h":
     void PyObject_GC_UnTrack(void *value)
 
 cdef enum:
-    BATCHES_MAX = 3            # in flight on one node
-    BATCH_BYTES_MAX = 16384    # of the entries in one record
-    BATCH_NS_MIN = 200000      # less work is not worth a batch of its own
+    BUNDLES_MAX = 3            # in flight on one node
+    BUNDLE_BYTES_MAX = 16384    # of the entries in one record
+    BUNDLE_NS_MIN = 200000      # less work is not worth a bundle of its own
     QUICK_NS = 20000           # the replies to quicker items come faster than a sender's rounds
     NAP_NS = 300000            # for which the sender lets such replies accumulate
     STREAM_BYTES_MAX = 131072
@@ -18,7 +18,7 @@ cdef enum:
 
 @cython.final
 cdef class Stream:
-    """Encoded items, which the pieces of a batch share. Entries are only appended."""
+    """Encoded items, which the parts of a bundle share. Entries are only appended."""
 
     cdef uint8_t *data
     cdef Py_ssize_t length, capacity
@@ -58,9 +58,9 @@ cdef class Stream:
         return at
 
     cdef Py_ssize_t count_fitting(self, Py_ssize_t at, Py_ssize_t most) noexcept:
-        cdef Py_ssize_t count = 0, end = at + BATCH_BYTES_MAX
+        cdef Py_ssize_t count = 0, end = at + BUNDLE_BYTES_MAX
         if self.stride > 0:
-            return max(min(most, BATCH_BYTES_MAX // self.stride), 1)
+            return max(min(most, BUNDLE_BYTES_MAX // self.stride), 1)
         while count < most:
             at += ENTRY_HEAD_BYTES + entry_length(self.data + at)
             if at > end:
@@ -70,18 +70,18 @@ cdef class Stream:
 
 
 @cython.final
-cdef class Batch(Task):
+cdef class Bundle(Task):
     """The `count` items of a map from `index` on. `payloads` is its Stream, if the codec is 0."""
 
     cdef MapResults map
-    cdef Py_ssize_t start      # the first item's offset in the stream, or its index in the group
-    cdef uint64_t cost_ns      # of pickling the group, which estimates the cost of unpickling it
+    cdef Py_ssize_t start      # the first item's offset in the stream, or its index in the chunk
+    cdef uint64_t cost_ns      # of pickling the chunk, which estimates the cost of unpickling it
     cdef bint is_open          # whether items may be appended
-    cdef bint is_whole         # whether the items must run in order, on one copy of the group
+    cdef bint is_whole         # whether the items must run in order, on one copy of the chunk
     cdef ItemUnpickler unpickler  # for the pickled results
 
     def completed(self):
-        """Mark the batch as no longer wanted and release its inputs, wherever it is."""
+        """Mark the bundle as no longer wanted and release its inputs, wherever it is."""
         self.is_open = False
         self.receiver = self.function = self.body = self.payloads = None
         self.map = self.unpickler = self.siblings = self.surroundings = None
@@ -89,23 +89,23 @@ cdef class Batch(Task):
     cdef Py_ssize_t start_of(self, Py_ssize_t item) noexcept:
         return self.start + item if self.codec else (<Stream>self.payloads).skip(self.start, item)
 
-    cdef Batch piece(self, Py_ssize_t first, Py_ssize_t count):
-        # Returns a new batch with some of the items. The caller removes them from this one.
-        cdef Batch piece
+    cdef Bundle create_part(self, Py_ssize_t first, Py_ssize_t count):
+        # Returns a new bundle with some of the items. The caller removes them from this one.
+        cdef Bundle part
         cdef int collects = pause_collector()
         try:
-            piece = Batch.__new__(Batch, self.function, self.receiver, self.index + first,
+            part = Bundle.__new__(Bundle, self.function, self.receiver, self.index + first,
                                   self.body, self.codec, self.map.retries, self.node, self.timeout)
             if self.siblings is not None:
-                self.siblings.append(piece)
+                self.siblings.append(part)
         finally:
             if collects:
                 PyGC_Enable()
-        piece.map, piece.payloads, piece.siblings = self.map, self.payloads, self.siblings
-        piece.count, piece.start, piece.depth = count, self.start_of(first), self.depth
-        piece.cost_ns, piece.weight = self.cost_ns, self.weight * count // self.count
-        piece.is_whole, piece.surroundings = self.is_whole, self.surroundings
-        return piece
+        part.map, part.payloads, part.siblings = self.map, self.payloads, self.siblings
+        part.count, part.start, part.depth = count, self.start_of(first), self.depth
+        part.cost_ns, part.weight = self.cost_ns, self.weight * count // self.count
+        part.is_whole, part.surroundings = self.is_whole, self.surroundings
+        return part
 
     cdef void drop_front(self, Py_ssize_t count) noexcept:
         if count:
@@ -116,9 +116,9 @@ cdef class Batch(Task):
 
     cdef int requeue_from(self, Py_ssize_t end) except -1:
         # Moves the items from `end` on to the front of the map's queue.
-        cdef Batch rest
+        cdef Bundle rest
         if end < self.count and self.receiver is not None:
-            rest = self.piece(end, self.count - end)
+            rest = self.create_part(end, self.count - end)
             rest.node = -1
             self.weight -= rest.weight
             self.map.requeue(rest)
@@ -132,14 +132,14 @@ cdef class Batch(Task):
         if self.is_whole or (self.codec and not (each and owner.is_sliced)):
             return self.count
         if each:
-            # Batches shrink toward the end of the map, so that the nodes finish together.
-            size = min(BATCH_NS // each, <uint64_t>owner.missing // (BATCHES_MAX * owner.nodes))
-            size = max(size, max(<uint64_t>BATCH_NS_MIN, REDO_SHARE * self.cost_ns) // each, 1)
+            # Bundles shrink toward the end of the map, so that the nodes finish together.
+            size = min(BUNDLE_NS // each, <uint64_t>owner.missing // (BUNDLES_MAX * owner.nodes))
+            size = max(size, max(<uint64_t>BUNDLE_NS_MIN, REDO_SHARE * self.cost_ns) // each, 1)
         size = min(size, <uint64_t>self.count)
         return size if self.codec else (<Stream>self.payloads).count_fitting(self.start, size)
 
     cdef bint skip_unwanted(self) except -1:
-        # Fails the leading items that must not run. Returns whether the batch is then finished.
+        # Fails the leading items that must not run. Returns whether the bundle is then finished.
         # The caller then calls `completed` after its step, because that can run finalizers.
         if self.tries and self.map.finishes_retries:
             return False
@@ -152,7 +152,7 @@ cdef class Batch(Task):
         return True
 
     cdef bytes record(self):
-        cdef BatchHead head
+        cdef BundleHead head
         cdef bytes first = b"" if self.codec else (<Stream>self.payloads).definitions
         cdef const char *items
         cdef Py_ssize_t length
@@ -220,21 +220,21 @@ cdef class Batch(Task):
         return count
 
 
-cdef Batch cut_front(Batch batch):
-    # Returns the batch if it is small enough, and otherwise a piece to pass to `commit_front`.
-    cdef Py_ssize_t size = batch.count if batch.has_permit else batch.next_size()
-    return batch if size == batch.count else batch.piece(0, size)
+cdef Bundle cut_front(Bundle bundle):
+    # Returns the bundle if it is small enough, and otherwise a part to pass to `commit_front`.
+    cdef Py_ssize_t size = bundle.count if bundle.has_permit else bundle.next_size()
+    return bundle if size == bundle.count else bundle.create_part(0, size)
 
 
-cdef inline void commit_front(Batch batch, Batch front) noexcept:
-    batch.weight -= front.weight
-    batch.drop_front(front.count)
+cdef inline void commit_front(Bundle bundle, Bundle front) noexcept:
+    bundle.weight -= front.weight
+    bundle.drop_front(front.count)
 
 
 cdef bint expects_many_replies(list channels) except -1:
     # Whether a node runs so many quick items that it will fill much of its ring and then signal.
     cdef WorkerChannel channel
-    cdef Batch batch
+    cdef Bundle bundle
     cdef bint found = False
     for channel in channels:
         if not channel.incarnation:
@@ -242,30 +242,30 @@ cdef bint expects_many_replies(list channels) except -1:
         if (dsm_mailbox_ring_tail(&channel.box().to_sender)
                 - dsm_mailbox_ring_head(&channel.box().to_sender) > DSM_MAILBOX_RING_BYTES // 4):
             return False
-        for batch in channel.batches:
-            if batch.receiver is not None and 0 < batch.map.each_ns < QUICK_NS:
-                found = found or (batch.count - batch.answered) * batch.map.each_ns > NAP_NS // 4
+        for bundle in channel.bundles:
+            if bundle.receiver is not None and 0 < bundle.map.each_ns < QUICK_NS:
+                found = found or (bundle.count - bundle.answered) * bundle.map.each_ns > NAP_NS // 4
     return found
 
 
 cdef Task first_task(queue):
-    # Returns a queue's first wanted task or None, after cutting a batch to the size for one node.
+    # Returns a queue's first wanted task or None, after cutting a bundle to the size for one node.
     cdef Task task
-    cdef Batch front
+    cdef Bundle front
     while queue:
         task = queue[0]
         if task.receiver is None:
             queue.popleft()
-        elif type(task) is not Batch:
+        elif type(task) is not Bundle:
             return task
-        elif (<Batch>task).skip_unwanted():
+        elif (<Bundle>task).skip_unwanted():
             queue.popleft()
             task.completed()
         else:
-            front = cut_front(<Batch>task)
+            front = cut_front(<Bundle>task)
             front.is_open = False
             if front is not task:
-                commit_front(<Batch>task, front)
+                commit_front(<Bundle>task, front)
                 queue.appendleft(front)
             return front
     return None

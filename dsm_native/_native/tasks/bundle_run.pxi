@@ -1,13 +1,13 @@
-# A node's run of one batch (batch_format.pxi). worker_endpoint.pyx includes this file.
+# A node's run of one bundle (bundle_format.pxi). worker_endpoint.pyx includes this file.
 #
 # Starting an item and replying to it are compiled steps, so an interrupt can neither skip nor
-# repeat a reply. A reply does not wake the sender unless it ends the batch, reports a failure,
+# repeat a reply. A reply does not wake the sender unless it ends the bundle, reports a failure,
 # fills much of the ring, or is wanted promptly.
 cdef extern from "Python.h":
     object PyObject_CallOneArg(object function, object argument)
 
 cdef enum:
-    OVERRUN = 4            # a batch that takes this many times too long releases its other items
+    OVERRUN = 4            # a bundle that takes this many times too long releases its other items
     MEASURED_NS = 10000    # quicker items are timed together, once per tick of the coarse clock
     UNSIGNALED_BYTES_MAX = 24576
     FULL_WAIT_US = 500
@@ -16,17 +16,17 @@ cdef enum:
 
 
 @cython.final
-cdef class BatchRun:
-    """The items of a batch that this node has claimed. `items` is the group, or None."""
+cdef class BundleRun:
+    """The items of a bundle that this node has claimed. `items` is the chunk, or None."""
 
     cdef readonly object items
     cdef WorkerEndpoint endpoint
     cdef TaskMessage message
-    cdef BatchHead head
+    cdef BundleHead head
     cdef dsm_mailbox_shm *box    # valid while the handle is ready; user code may close it
     cdef dsm_mailboxes_shm *all
     cdef dsm_attempt_shm *attempt
-    cdef dsm_batch_shm *shared
+    cdef dsm_bundle_shm *shared
     cdef bint is_paused          # whether the attempt is finished until the next item starts
     cdef Py_ssize_t kept_count   # the size of `Handle.kept` when it last had no session, or -1
     cdef bytes body
@@ -58,8 +58,8 @@ cdef class BatchRun:
             self.unpack(key)
             if self.head.flags & FLAG_WRAPPED:
                 function(self)
-            elif type(function) is FunctionType and hasattr(function, "dsm_run_batch"):
-                function.dsm_run_batch(self)
+            elif type(function) is FunctionType and hasattr(function, "dsm_run_bundle"):
+                function.dsm_run_bundle(self)
             else:
                 self.call_each(function, None)
         except BaseException as error:
@@ -67,21 +67,21 @@ cdef class BatchRun:
             self.give_up(endpoint.slow.encode_failure(origin_of(&self.message), error))
         finally:
             self.items = self.function = self.body = self.endpoint = None
-            endpoint.replace_last_batch(self if self.pickler or self.unpickler else None)
+            endpoint.replace_last_bundle(self if self.pickler or self.unpickler else None)
         return 0
 
     cdef int unpack(self, uint64_t key) except -1:
         decode = partial(self.endpoint.slow.decode, origin_of(&self.message), key)
-        cdef BatchRun last = self.endpoint.replace_last_batch(None)
-        self.at = sizeof(BatchHead) + self.head.definitions_bytes
-        # Consecutive batches of a map share their classes, which are slow to pickle by value.
+        cdef BundleRun last = self.endpoint.replace_last_bundle(None)
+        self.at = sizeof(BundleHead) + self.head.definitions_bytes
+        # Consecutive bundles of a map share their classes, which are slow to pickle by value.
         if last is not None and last.head.map == self.head.map and (
                 last.message.sender == self.message.sender):
             self.pickler, self.unpickler = last.pickler, last.unpickler
         if self.head.codec:
             self.items = decode(self.head.codec, self.body[self.at:])
         elif self.head.definitions_bytes:
-            definitions = self.body[sizeof(BatchHead):self.at]
+            definitions = self.body[sizeof(BundleHead):self.at]
             if self.unpickler is None or self.unpickler.definitions != definitions:
                 self.unpickler = ItemUnpickler(definitions, partial(decode, PAYLOAD_PICKLE))
         return 0
@@ -97,11 +97,11 @@ cdef class BatchRun:
         return 0
 
     cpdef call_each(self, function, items):
-        """Call the function for each item of the batch, and send each outcome.
+        """Call the function for each item of the bundle, and send each outcome.
 
         Args:
             function: The function.
-            items: The list that the batch is a range of, or None for a stream.
+            items: The list that the bundle is a range of, or None for a stream.
         """
         cdef WorkerEndpoint endpoint = self.endpoint
         cdef Item number
@@ -160,19 +160,19 @@ cdef class BatchRun:
         cdef const uint8_t *entry = <const uint8_t *><const char *>self.body + self.at
         cdef Py_ssize_t left = len(self.body) - self.at - ENTRY_HEAD_BYTES
         if left < 0 or entry_length(entry) > left:
-            raise CorruptError("cannot decode an item of a map: its batch is cut off")
+            raise CorruptError("cannot decode an item of a map: its bundle is cut off")
         self.at += ENTRY_HEAD_BYTES + entry_length(entry)
         if entry[0] != PAYLOAD_ITEM_PICKLE:
             return decode_item(entry[0], entry + ENTRY_HEAD_BYTES, entry_length(entry))
         if self.unpickler is None:
-            raise CorruptError("cannot decode an item of a map: its batch has no classes")
+            raise CorruptError("cannot decode an item of a map: its bundle has no classes")
         return self.unpickler.read(entry + ENTRY_HEAD_BYTES, entry_length(entry))
 
     # ---- timing --------------------------------------------------------------------------------
 
     cdef int start_clock(self) except -1:
         cdef uint64_t now = dsm_os_monotonic_ns()
-        self.release_ns = now + OVERRUN * max(<uint64_t>BATCH_NS,
+        self.release_ns = now + OVERRUN * max(<uint64_t>BUNDLE_NS,
                                               REDO_SHARE * (now - self.measured_ns))
         self.each_ns = MEASURED_NS
         return self.restart_clock(now)
@@ -185,7 +185,7 @@ cdef class BatchRun:
         return 0
 
     cdef int measure(self, bint failed) except -1:
-        # Accounts for the items since the last call, and ends a batch that takes too long.
+        # Accounts for the items since the last call, and ends a bundle that takes too long.
         cdef dsm_worker_shm *worker = self.endpoint.worker()
         cdef uint64_t now = dsm_os_monotonic_ns()
         cdef uint64_t lasted = now - self.measured_ns if self.measured_ns else 0
@@ -353,7 +353,7 @@ cdef class BatchRun:
         cdef uint32_t least = FULL_WAITS_MIN
         cdef int sender = self.message.sender
         if self.head.flags & FLAG_WHOLE and not endpoint.nested:
-            least = FULL_WAITS_MAX  # the other tasks wait for the rest of this batch anyway
+            least = FULL_WAITS_MAX  # the other tasks wait for the rest of this bundle anyway
         self.pause()
         while waits < FULL_WAITS_MAX and endpoint.stuck != sender:
             head = <uint32_t>dsm_mailbox_ring_head(&box.to_sender)
@@ -375,7 +375,7 @@ cdef class BatchRun:
         return status
 
     cdef int defer(self, uint8_t kind, Item *item) except -1:
-        # Leaves the reply to another thread. That ends the batch, unless it must stay whole.
+        # Leaves the reply to another thread. That ends the bundle, unless it must stay whole.
         self.is_deferring = True
         self.endpoint.stuck = self.message.sender
         if not self.head.flags & FLAG_WHOLE:
@@ -386,20 +386,21 @@ cdef class BatchRun:
         return 1
 
 
-cdef int run_batch(WorkerEndpoint endpoint, TaskMessage *message, bytes body,
-                   object surroundings) except -1:
-    cdef BatchRun batch = BatchRun.__new__(BatchRun)
-    if len(body) < sizeof(BatchHead):
-        raise CorruptError(f"node {endpoint.node} cannot receive a batch: its record is cut off")
-    memcpy(&batch.head, <const char *>body, sizeof(BatchHead))
-    batch.endpoint, batch.message, batch.body = endpoint, message[0], body
-    batch.box, batch.all = endpoint.box(message.sender), dsm_space_mailboxes(endpoint.handle.space)
-    batch.attempt = endpoint.attempt_of(message)
-    batch.shared = &batch.box.batches[message.record.slot]
-    batch.kept_count, batch.surroundings = -1, surroundings
-    cdef dsm_record_shm *header = &batch.integer_header
+cdef int run_bundle(WorkerEndpoint endpoint, TaskMessage *message, bytes body,
+                    object surroundings) except -1:
+    cdef BundleRun bundle = BundleRun.__new__(BundleRun)
+    if len(body) < sizeof(BundleHead):
+        raise CorruptError(f"node {endpoint.node} cannot receive a bundle: its record is cut off")
+    memcpy(&bundle.head, <const char *>body, sizeof(BundleHead))
+    bundle.endpoint, bundle.message, bundle.body = endpoint, message[0], body
+    bundle.box = endpoint.box(message.sender)
+    bundle.all = dsm_space_mailboxes(endpoint.handle.space)
+    bundle.attempt = endpoint.attempt_of(message)
+    bundle.shared = &bundle.box.bundles[message.record.slot]
+    bundle.kept_count, bundle.surroundings = -1, surroundings
+    cdef dsm_record_shm *header = &bundle.integer_header
     header.kind, header.codec, header.bytes = RECORD_RESULT, CODEC_INT64, sizeof(int64_t)
     header.slot, header.serial = message.record.slot, message.record.serial
     endpoint.spin_ns = 0  # the sender needs the CPU to read the results and to send more
-    batch.run()
+    bundle.run()
     return endpoint.finish(message)
