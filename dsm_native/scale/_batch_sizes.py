@@ -6,7 +6,8 @@ BATCH_S and BATCH_BYTES, which makes the engine's cost of some milliseconds per 
 
 Dask's one scheduler handles every batch. With short calls, a host therefore has two lanes, whatever
 its slots are. One fills the nodes while the other's reply travels. Ray has no such bottleneck, and
-its autoscaler counts the slots that are taken, so each slot stays a lane there.
+its autoscaler counts the slots that are taken, so each slot stays a lane there. It also does for a
+map whose batches cannot grow.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ class BatchSizes:
     def _plan(self) -> None:
         capacity, is_short = self._capacity, self._call_s < SHORT_CALL_S
         if self._planned != (planned := (capacity.hosts, is_short, self._depth)):
-            is_grouped = is_short and capacity.engine.has_central_scheduler
+            is_grouped = is_short and self._most > 1 and capacity.engine.has_central_scheduler
             lanes = {it: min(it.slots, HOST_LANES) if is_grouped else it.slots for it in planned[0]}
             self._shares = {it: n if n < it.slots else n * self._depth for it, n in lanes.items()}
             self._is_placed = any(count < host.slots for host, count in lanes.items())

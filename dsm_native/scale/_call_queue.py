@@ -1,7 +1,8 @@
 """The single calls of a pool or an executor, from their submission to their futures.
 
 A call is a batch of its own while the engine has few batches. Otherwise it waits here, and shares
-a batch with other calls of its function once those have proved quick. Each call is in one place:
+a batch with other calls of its function once those have proved quick. Each batch starts with the
+oldest waiting call, because a later one may wait for its effects. Each call is in one place:
 
     _waiting -> a batch in _running -> its future has an outcome
        ^----------'  if the host has not started it, or was lost and a retry is left
@@ -11,7 +12,8 @@ A slow call must not hold up the others of its batch. Its host therefore posts i
 finished, moved or been cancelled by then.
 
 `_changed` guards the state, and no code of the program or the engine runs under it. `_sending` is
-held while calls move to a batch, and is taken first. One thread reads the replies.
+held while calls move to a batch, and is taken first. One thread reads the replies and sends the
+waiting calls. Another runs the program's callbacks, which may be slow or wait for calls.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from itertools import chain, repeat
 from posix import urandom
 from typing import Any
@@ -33,6 +36,7 @@ from dsm_native._base.threads import guarded
 from dsm_native._etcd.application import is_pickle_allowed
 from dsm_native._native import steady_time as time
 from dsm_native._native.ctrl_c import note_wait
+from dsm_native._tasks.scheduling.callbacks import Calls
 from dsm_native._tasks.shipping.functions import fingerprint
 from dsm_native._tasks.shipping.pickling import is_importable
 from dsm_native.exceptions import UsageError, WorkerLostError
@@ -78,6 +82,11 @@ class CallFuture(Future[Any]):
             note_timeout(self)
             raise
 
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        """Call `fn(self)` in a background thread when the call finishes, or now if it has."""
+        if not self._queue.defer_callback(self, fn):
+            super().add_done_callback(fn)
+
     def cancel(self) -> bool:
         """Cancel the call if it is known not to have started. Return whether it is cancelled."""
         self._queue.withdraw(self)
@@ -110,8 +119,9 @@ class CallQueue:
         self._session, self._capacity = session, capacity
         self._changed, self._sending = threading.Condition(), threading.RLock()
         self._senders: dict[int, tuple[Any, Any, BatchSender]] = {}  # by the function's id
-        # By function. The next batch takes from the first, and skips the cancelled calls.
-        self._waiting: dict[Hashable, deque[CallFuture]] = {}
+        # The same calls, in order and by function. Those without `is_waiting` are skipped.
+        self._waiting: deque[CallFuture] = deque()
+        self._groups: dict[Hashable, deque[CallFuture]] = {}
         self._sizes: dict[Hashable, int] = {}
         self._running: set[_Running] = set()
         self._replied: deque[_Running] = deque()
@@ -119,6 +129,7 @@ class CallQueue:
         self._load = 0  # the running batches that may use any host
         self._is_closed = self._is_withdrawn = False
         self._thread: threading.Thread | None = None
+        self._callbacks = Calls()
 
     # ---- submitting ------------------------------------------------------------------------------
 
@@ -139,6 +150,16 @@ class CallQueue:
         with self._sending:
             self._send([call])
         return call
+
+    def defer_callback(self, call: CallFuture, callback: Callable[[Future[Any]], Any]) -> bool:
+        """Have the thread of the callbacks run one. Return False if the caller must see to it."""
+        put = self._callbacks.calls.put
+        with self._changed, contextlib.suppress(RuntimeError):  # no thread starts at the exit
+            if not call.done():  # so `join` has not ended that thread
+                self._callbacks.start()
+                Future.add_done_callback(call, lambda done: put(partial(callback, done)))
+                return True
+        return False
 
     def _find_sender(self, function: Any) -> BatchSender:
         signature = () if is_importable(function) else fingerprint(function)
@@ -165,10 +186,11 @@ class CallQueue:
     def _add_waiting(self, call: CallFuture, add: Callable[..., None]) -> None:
         if not self._waiting:
             self._changed.notify_all()
-        if (calls := self._waiting.get(call.sender.task)) is None:
-            calls = self._waiting[call.sender.task] = deque()
+        if (group := self._groups.get(call.sender.task)) is None:
+            group = self._groups[call.sender.task] = deque()
         call.is_waiting, call.batch = True, None
-        add(calls, call)
+        add(group, call)
+        add(self._waiting, call)
 
     def _send(self, calls: list[CallFuture]) -> None:
         batch, first = _Running(calls), calls[0]
@@ -221,6 +243,7 @@ class CallQueue:
                 self._changed.wait(POLL_S)
                 return True
             self._waiting.clear()
+            self._groups.clear()
             self._sizes.clear()  # the next calls may be of another kind
             if not self._is_closed and (self._changed.wait(LINGER_S) or self._unfinished):
                 return True
@@ -238,16 +261,20 @@ class CallQueue:
     def _take_batch(self) -> list[CallFuture]:
         calls: list[CallFuture] = []
         with self._changed:
-            while self._waiting and not calls and not self._is_full():
-                waiting = self._waiting.pop(task := next(iter(self._waiting)))
-                share = -(-len(waiting) // self._capacity.slots)
+            while self._waiting and not self._waiting[0].is_waiting:
+                self._waiting.popleft()
+            if not self._waiting:
+                self._groups.clear()
+            elif not self._is_full():
+                group = self._groups[task := self._waiting[0].sender.task]
+                share = -(-len(group) // self._capacity.slots)
                 size, length = min(self._sizes.get(task, 1), share), 0
-                while waiting and len(calls) < size and length < BATCH_BYTES:
-                    if (call := waiting.popleft()).is_waiting:
+                while group and len(calls) < size and length < BATCH_BYTES:
+                    if (call := group.popleft()).is_waiting:
                         call.is_waiting, length = False, length + len(call.entry)
                         calls.append(call)
-                if waiting:
-                    self._waiting[task] = waiting
+                if not group:
+                    del self._groups[task]
         return calls
 
     def _read_interim_replies(self) -> None:
@@ -382,15 +409,17 @@ class CallQueue:
         return not self._unfinished
 
     def join(self) -> None:
-        """After `close`, wait for all calls and their callbacks, unless a callback calls this."""
+        """After `close`, wait for all calls. Also wait for their callbacks, unless within one."""
         if (thread := self._thread) is not threading.current_thread():
             with self._changed:
                 self._changed.wait_for(self.is_idle)
             if thread is not None:
                 thread.join()
+            self._callbacks.wait()
+            self._callbacks.close()
 
     def finish_before_exit(self, is_connected: Callable[[], bool]) -> None:
-        """Wait for the present calls, and cancel those on which the program has given up."""
+        """Wait for the present calls and their callbacks. Cancel the calls that are given up."""
         with self._changed:
             present = self._unfinished.copy()
         given_up = set(filter(find_given_up(), present))
@@ -401,5 +430,9 @@ class CallQueue:
             for batch in unwanted:
                 batch.future.cancel()
             with self._changed:
-                if self._changed.wait_for(lambda: self._unfinished.isdisjoint(present), POLL_S):
-                    return
+                is_done = self._changed.wait_for(
+                    partial(self._unfinished.isdisjoint, present), POLL_S
+                )
+            if is_done:
+                self._callbacks.wait()
+                return

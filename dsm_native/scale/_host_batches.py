@@ -137,6 +137,7 @@ class _Run:
         self._take_records, self._records = take_records, list[bytes]()
         self.maps: list[MapResults] = []
         self.posted: list[str] = []  # the keys of the interim replies
+        self._running: set[int] | None = None  # as in the latest one
         self.attempt = get_attempt()
 
     def build_reply(self, outcomes: list[Any]) -> BatchReply:
@@ -192,12 +193,16 @@ class _Run:
             return self._submitter.read_outcome(outcome)[1] if type(outcome) is Outcome else outcome
 
         arrived = results.decode_arrived(read).copy()
+        running = {place for place, one in enumerate(arrived) if one is MISSING}
+        if running == self._running:  # no future would wait for this reply and its log records
+            return
         outcomes = [UNSTARTED if one is MISSING else read(one) for one in arrived]
         reply = self.build_reply(self._explain_losses(outcomes))
-        reply.running = {place for place, one in enumerate(arrived) if one is MISSING}
+        reply.running = running
         key = f"{self._batch.interim}.{len(self.posted)}"
         self._batch.open_board().put(key, pickle.dumps(reply, 5))
         self.posted.append(key)
+        self._running = running
 
     def _explain_losses(self, outcomes: list[Any]) -> list[Any]:
         return [

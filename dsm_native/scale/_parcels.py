@@ -46,7 +46,7 @@ from dsm_native.scale._sources import PIECE_BYTES, Pieces, Source
 
 FILE_PREFIX = "dsm-parcel-"
 CHECK_S = 1.0  # between two checks that the scheduler still has a parcel
-EXIT_S = 1.0  # the longest wait for withdrawals at exit
+WAIT_S = 1.0  # the longest wait for withdrawals
 LINGER_S = 1.0  # from a client's last withdrawal to the end of its thread
 
 # ---- in the submitter ----------------------------------------------------------------------------
@@ -139,15 +139,20 @@ _withdrawals = PerProcess(dict[int, _Withdrawals])  # by the id of the client
 _changing = declare_lock()
 
 
-def _await_withdrawals() -> None:
-    """Let the threads leave Ray's native code before the interpreter is finalized."""
-    deadline = time.monotonic() + EXIT_S
-    for withdrawals in [*_withdrawals.get().values()]:
-        while withdrawals.pending and time.monotonic() < deadline:
-            time.sleep(0.002)
+def await_withdrawals(client: Any = None) -> None:
+    """Wait briefly for the withdrawals of a client that may close next, or for those of all.
+
+    Dask warns of a request that the closing overtakes. Under Ray, a thread must have left the
+    native code before the interpreter is finalized.
+    """
+    deadline = time.monotonic() + WAIT_S
+    for client_id, withdrawals in _withdrawals.get().copy().items():
+        if client is None or client_id == id(client):
+            while withdrawals.pending and time.monotonic() < deadline:
+                time.sleep(0.001)
 
 
-add_step("parcels", _await_withdrawals)
+add_step("parcels", await_withdrawals)
 
 
 # ---- in a worker ---------------------------------------------------------------------------------

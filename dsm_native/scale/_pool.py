@@ -125,7 +125,8 @@ class HostsPool(BasePool[StreamIterator]):
                 finish(done)
 
         result = self._unfinished[future] = AsyncResult(future, callback, error_callback and report)
-        call.add_done_callback(schedule if callback or error_callback else finish)
+        # Both are quick, so they need not pass through the queue's own thread for callbacks.
+        Future.add_done_callback(call, schedule if callback or error_callback else finish)
         return result
 
     # ---- maps ------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ from dsm_native.scale._frozen_parcels import release_frozen
 from dsm_native.scale._host import run
 from dsm_native.scale._host_batches import BatchReply
 from dsm_native.scale._messages import Batch
-from dsm_native.scale._parcels import Parcel
+from dsm_native.scale._parcels import Parcel, await_withdrawals
 from dsm_native.scale._pool_code import PoolCode, Sent
 
 CHECK_S = 2.0  # between two checks that the scheduler still has the session's key
@@ -95,6 +95,8 @@ class Session:
                 self._note_end()
             self._key, self._code = None, PoolCode(self.engine)
             self.initializer = None
+        if is_idle:
+            await_withdrawals(self.engine.client)
 
     # ---- batches ---------------------------------------------------------------------------------
 

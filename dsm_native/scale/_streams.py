@@ -321,6 +321,11 @@ class Stream:
             return None
         heapq.heappop(self._unsent)
         size = self._sizes.size
+        # A `buffersize` is refilled in small parts, which would leave most nodes of a lane idle.
+        while self._unsent and len(entries) < min(size, self._sizes.least):
+            if self._unsent[0][0] != start + len(entries):
+                break
+            entries = [*entries, *heapq.heappop(self._unsent)[1]]
         if len(entries) < 1.5 * size:  # the size varies a little with each reply
             return start, entries
         heapq.heappush(self._unsent, (start + size, entries[size:]))

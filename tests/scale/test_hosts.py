@@ -21,6 +21,7 @@ from etcd_members import etcd
 from processes import TIMEOUT_S, eventually, run
 
 import dsm_native as dsm
+from dsm_native._native.values.record_codec import loads
 from dsm_native.scale import HostsExecutor
 from dsm_native.scale._dask_attempts import install_attempts
 from dsm_native.scale._host_batches import BatchReply
@@ -62,8 +63,9 @@ class Idle:
         self.board, self.batches = mock.Mock(select=lambda _: []), queue.Queue()
 
     def submit(self, workers, retries, run, batch):
-        self.batches.put(future := futures.Future())
+        future = futures.Future()
         future.entries, future.retries = pickle.loads(batch.entries), retries
+        self.batches.put(future)
         return future
 
     def take(self):
@@ -82,14 +84,14 @@ class Idle:
         return bool
 
     def publish(self, key, pieces):
-        return None
+        self.key = key
 
     def create_backlog(self):
         return None
 
 
-def finish(batch, seconds=0.001):
-    reply = BatchReply([1] * len(batch.entries), seconds, 0, 1)
+def finish(batch, seconds=0.001, width=1):
+    reply = BatchReply([1] * len(batch.entries), seconds, int(seconds * 1e9), width)
     reply.readings, reply.worker, reply.host = {}, "worker", "host"
     batch.set_result(reply)
 
@@ -108,6 +110,16 @@ def test_all_results_are_available_after_shutdown(idle):
     assert future.result(0) == 1
     with pytest.raises(RuntimeError, match="after shutdown"):
         pool.submit(abs, 1)
+
+
+def test_shutdown_leaves_no_request_to_the_scheduler_under_way(idle, monkeypatch):
+    monkeypatch.setattr("dsm_native.scale._parcels.WAIT_S", TIMEOUT_S)
+    deleted = []
+    idle.client, idle.board.delete = object(), lambda key: deleted.append(time.sleep(0.05) or key)
+    with HostsExecutor(None) as pool:
+        pool.submit(abs, 1)
+        finish(idle.take())
+    assert deleted == [idle.key]
 
 
 def test_unsupported_task_control_is_refused(idle):
@@ -143,6 +155,58 @@ def test_only_quick_calls_share_a_batch(idle, seconds, size):
     assert [len(idle.take().entries) for _ in range(2)] == [1, size]
     pool.abandon()
     pool.shutdown()
+
+
+def test_waiting_calls_of_several_functions_are_sent_in_their_order(idle):
+    with HostsExecutor(None) as pool:
+        for number in range(8):
+            pool.submit(abs if number < 6 else str, number)
+        batches = []
+        while len(batches) < 8:
+            batches.append(idle.take())
+            if len(batches) > 1:  # until then, the later calls wait
+                finish(batches[-2], seconds=1)
+        finish(batches[-1])
+    assert [loads(batch.entries[0])[0] for batch in batches] == [(number,) for number in range(8)]
+
+
+def test_callback_can_wait_for_a_call_that_is_not_sent_yet(idle):
+    seen = []
+    with HostsExecutor(None) as pool:
+        sent = [pool.submit(abs, 1) for _ in range(4)]
+        sent[0].add_done_callback(lambda _: seen.append(sent[-1].result(TIMEOUT_S)))
+        sent[1].add_done_callback(seen.append)
+        for _ in sent:
+            finish(idle.take(), seconds=1)
+    assert seen == [1, sent[1]]
+
+
+def test_map_with_a_chunksize_of_one_uses_all_slots_for_short_calls(idle):
+    idle.count_slots = lambda: {"worker": 8}
+    with HostsExecutor(None, nodes=8) as pool:
+        results = pool.map(abs, range(24), chunksize=1)
+        for _ in range(3):
+            for batch in [idle.take() for _ in range(8)]:
+                finish(batch, seconds=0.1, width=8)
+    assert list(results) == [1] * 24
+
+
+def test_refills_of_a_buffer_share_a_batch_that_occupies_all_nodes(idle, monkeypatch):
+    monkeypatch.setattr("dsm_native.scale._batch_sizes.OVERRUN_S", 1000)  # on a busy machine too
+    idle.count_slots = lambda: {"worker": 8}
+    with HostsExecutor(None, nodes=8) as pool:
+        results = pool.map(abs, iter(range(16)), buffersize=8)
+        (stream,) = pool._streams
+        for batch in [idle.take() for _ in range(8)]:
+            finish(batch, seconds=0.1, width=8)
+        eventually(lambda: stream._arrived == 8, "all replies are read")
+        assert [next(results) for _ in range(8)] == [1] * 8  # each one admits another item
+        sizes = []
+        while sum(sizes) < 8:
+            sizes.append(len((batch := idle.take()).entries))
+            finish(batch, seconds=0.1, width=8)
+        assert len(sizes) <= 4  # only the two lanes' first batches can be small
+        assert list(results) == [1] * 8
 
 
 def test_calls_of_a_lost_batch_use_one_retry_each(idle):
