@@ -8,7 +8,6 @@ _cluster/worker/ has the rest.
 DESCRIPTOR is a socket to the owner. In a cluster without an owner (csrc/node/spawner.h) it is -1,
 except for the first node, where it holds the file lock that prevents a second start. With the
 prefix "deputy:", it is a socket to the node whose deputy this process is (scheduling/deputies.py).
-With the prefix "early:", the owner is still filling the cluster, and sends a byte afterwards.
 """
 
 from __future__ import annotations
@@ -34,6 +33,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.replication.custom import drive_custom
 from dsm_native._store.attached import set_current
 from dsm_native._tasks.nodes import releases, subprocesses
+from dsm_native._tasks.nodes.admission import await_admission
 from dsm_native._tasks.nodes.capture import is_captured
 from dsm_native._tasks.nodes.lifetimes import RECOVER_FROM, RECOVERY_SOURCE, note_command
 from dsm_native._tasks.nodes.stopping import may_start
@@ -41,9 +41,13 @@ from dsm_native._tasks.shipping import definitions
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError, UsageError
 
 
+def _is_socket(descriptor: int) -> bool:
+    return descriptor >= 0 and stat.S_ISSOCK(os.fstat(descriptor).st_mode)
+
+
 def _let_go_of_file_lock(descriptor: int) -> int:
     """Release the file lock that the first node of an ownerless cluster holds until it joins."""
-    if descriptor < 0 or stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+    if descriptor < 0 or _is_socket(descriptor):
         return descriptor
     os.close(descriptor)
     return -1
@@ -92,7 +96,7 @@ def main() -> None:
     if end.startswith("deputy:"):
         _serve_as_deputy(name, int(number), int(end.removeprefix("deputy:")))
         return
-    node, descriptor = int(number), int(end.removeprefix("early:"))
+    node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     memory_limit.drop_inherited_ceiling()
     releases.follow_handover(name, node)
@@ -100,9 +104,9 @@ def main() -> None:
     release = releases.Release()
     if descriptor >= 0:
         os.set_inheritable(descriptor, False)
-    if end.startswith("early:"):
-        os.read(descriptor, 1)  # if the owner was killed, the attachment finds that out
     try:
+        if _is_socket(descriptor) and not await_admission(name, descriptor):
+            return
         handle = Handle.attach(name, node)
         descriptor = _let_go_of_file_lock(descriptor)
         if not may_start(handle, is_awaited=True):  # the signal of a stop has missed this process

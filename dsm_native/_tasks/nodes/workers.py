@@ -21,6 +21,7 @@ from dsm_native._base.workers.restart import Restarts, describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime import limits
+from dsm_native._tasks.nodes.admission import read_identity
 from dsm_native._tasks.nodes.launch import command, load_subprocess, start_process
 from dsm_native._tasks.nodes.lifetimes import environment_of
 from dsm_native._tasks.nodes.strays import kill_strays
@@ -31,6 +32,7 @@ class Worker:
 
     def __init__(self, handle: Handle, node: int) -> None:
         self._handle, self.node = handle, node
+        self._identity = read_identity(handle)
         self.process: subprocess.Popen[bytes] | None = None
         self._killing = threading.Lock()
         self.socket: _socket.socket | None = None
@@ -52,8 +54,7 @@ class Worker:
         self.started_at = time.monotonic()
         ours, theirs = _socket.socketpair()
         try:
-            end = f"early:{theirs.fileno()}" if is_early else str(theirs.fileno())
-            words = [*command(), self._handle.name, str(self.node), end]
+            words = [*command(), self._handle.name, str(self.node), str(theirs.fileno())]
             self.process = start_process(words, environment_of(self._handle), [theirs.fileno()])
         except BaseException:
             ours.close()
@@ -62,13 +63,15 @@ class Worker:
             theirs.close()
         self.pid = self.process.pid
         self.socket = ours
+        if not is_early:
+            self.admit()
 
     def admit(self) -> None:
-        """Let an early process join the cluster. The time for its start counts from now."""
+        """Let the process join the cluster. The time for its start counts from now."""
         assert self.socket is not None
         self.started_at = time.monotonic()
         with contextlib.suppress(OSError):  # it has exited, which `ended` reports
-            self.socket.send(b"+", _socket.MSG_NOSIGNAL)
+            self.socket.send(self._identity, _socket.MSG_NOSIGNAL)
         self.is_early = False
 
     def ended(self) -> bool:

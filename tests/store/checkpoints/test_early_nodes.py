@@ -5,7 +5,9 @@ from __future__ import annotations
 import io
 import os
 import signal
+import socket
 
+import psutil
 import pytest
 from processes import await_exit, eventually, expect_line, node_pids, segments_of, started
 
@@ -47,6 +49,21 @@ def test_nodes_that_started_during_a_long_restore_run_tasks(name, saved, monkeyp
         assert len(cluster.default) == 1000
 
 
+def test_nodes_wait_although_sockets_have_a_default_timeout(name, saved):
+    def await_rest(pids):
+        def is_resting(pid):
+            return psutil.Process(pid).status() in (psutil.STATUS_SLEEPING, psutil.STATUS_ZOMBIE)
+
+        eventually(lambda: all(map(is_resting, pids)), "the nodes have finished their imports")
+
+    socket.setdefaulttimeout(60)
+    try:
+        with dsm.restore(stream := WatchedStream(saved, name, await_rest), name=name) as cluster:
+            assert cluster.submit(os.getpid).result() in stream.pids
+    finally:
+        socket.setdefaulttimeout(None)
+
+
 def test_interrupted_restore_ends_its_nodes(name, saved):
     def interrupt(_pids):
         raise KeyboardInterrupt
@@ -76,3 +93,28 @@ dsm.restore(Stalling(sys.argv[1]), name=sys.argv[2])
         await_exit(*pids)
     with dsm.restore(path, name=name) as cluster:
         assert len(cluster.default) == 1000
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+def test_late_node_of_a_killed_owner_leaves_the_next_cluster_alone(name, tmp_path, is_early):
+    script = f"""
+import os, signal, sys, dsm_native as dsm
+from dsm_native._tasks.nodes import workers
+gated = ["sh", "-c", 'read _ < "$0"; exec "$@" 2>&1', sys.argv[2]]
+command, start = workers.command(), workers.Worker.start
+workers.command = lambda: gated + command
+def start_and_die(worker):
+    start(worker, is_early={is_early})
+    print(worker.pid, flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+workers.Worker.start = start_and_die
+dsm.Cluster(1, name=sys.argv[1], stripes=16)
+"""
+    os.mkfifo(gate := tmp_path / "gate")
+    with started(script, name, str(gate)) as owner:
+        pid = int(owner.stdout.readline())
+        owner.wait()
+        with dsm.Cluster(1, name=name, stripes=16):
+            gate.write_text("\n")
+            await_exit(pid)
+        assert owner.stdout.read() == ""  # an attempt to join would have been refused aloud
