@@ -282,7 +282,7 @@ def test_definitions_in_the_reply_to_a_completed_bundle_are_discarded(shared, na
         was_set: bool
 
     submitter, items = submitter_of(shared.executor()), [[]] * 3  # they stay in one bundle
-    results = start_map(submitter, lambda _: Local(release.wait()), items, chunk=3)
+    results = start_map(submitter, lambda _: Local(release.wait()), items, chunksize=3)
     list_tasks = functools.partial(scheduler._cancellation._tasks_of, {results})
     eventually(lambda: any(map(scheduler.running, list_tasks())), "it runs")
     (task,) = list_tasks()
