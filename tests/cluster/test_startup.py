@@ -11,14 +11,14 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._native.tasks.worker_channel import Wakeup
-from dsm_native._tasks.nodes import guard
+from dsm_native._tasks.nodes import guard_steps
 from dsm_native._tasks.nodes.lifetimes import request_nodes
 
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
     "ast", "datetime", "pickle", "queue", "random", "subprocess", "uuid", "zlib",
     "dsm_native._native.tasks.mailbox", "dsm_native._native.replication.replica_reader",
-    "dsm_native._tasks.nodes.guard", "dsm_native._tasks.nodes.preparation",
+    "dsm_native._tasks.nodes.guard_steps", "dsm_native._tasks.nodes.preparation",
     "dsm_native._store.arrays.array", "dsm_native._store.cache.cache",
     "dsm_native._store.regions.replicated", "dsm_native._store.sync.queues",
     "dsm_native._tasks.scheduling",
@@ -102,11 +102,11 @@ def test_late_errors_are_pickled_under_their_public_path(name):
 def test_guard_exits_without_a_pause_when_its_cluster_has_ended(tmp_path, monkeypatch):
     """It holds a manager's memory until then."""
     path = tmp_path / "control"
-    monkeypatch.setattr(guard, "time", None)
-    monkeypatch.setattr(guard.Guard, "start_thread", lambda *_: None)
-    monkeypatch.setattr(guard.Guard, "deserted", lambda _: path.unlink())
+    monkeypatch.setattr(guard_steps, "time", None)
+    monkeypatch.setattr(guard_steps.Guard, "start_thread", lambda *_: None)
+    monkeypatch.setattr(guard_steps.Guard, "deserted", lambda _: path.unlink())
     with path.open("wb") as control:
-        guard.Guard(control.fileno(), 0).watch()
+        guard_steps.Guard(control.fileno(), 0).watch()
     assert not path.exists()
 
 

@@ -20,7 +20,7 @@ import dsm_native as dsm
 from dsm_native._base.lifetime.unit import is_locked, read_stops
 from dsm_native._native.cluster.members import LOCK_DESCRIPTOR
 from dsm_native._native.lifetime.header import IN_CHARGE
-from dsm_native._tasks.nodes.guard import Guard
+from dsm_native._tasks.nodes.guard_steps import Guard
 from dsm_native._tasks.residents import registry
 from dsm_native._tasks.residents.detached import DetachedFuture
 from dsm_native._tools.cli.service import stop
