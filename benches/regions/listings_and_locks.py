@@ -194,6 +194,12 @@ COMPARISONS = (
         {"peer": "`multiprocessing.Lock` and numpy"},
     ),
     Comparison(
+        "Atomic write of an array row of 24 numbers",
+        "array_row_24",
+        "ours",
+        {"peer": "`multiprocessing.Lock` and numpy"},
+    ),
+    Comparison(
         "Listing 20 of 500,000 keys by prefix",
         "prefix_lmdb",
         "ours",
