@@ -151,10 +151,10 @@ def test_retiring_worker_leaves_the_unstarted_calls_of_a_batch_to_another(dask, 
         eventually((tmp_path / "starts").exists, "the first call starts")
         (worker,) = dask.workers.values()
         (attempt,) = worker.plugins["dsm_attempts"].attempts.values()
-        with mock.patch.object(attempt, "is_leaving", wraps=attempt.is_leaving) as is_leaving:
-            close_first_worker(dask, tmp_path)
-            polls = is_leaving.call_count
-            eventually(lambda: is_leaving.call_count > polls + 1, "the attempt sees the closing")
+        close_first_worker(dask, tmp_path)
+        # The checks continue while the first call runs. Between two, the attempt sees the closing.
+        with mock.patch.object(attempt, "check", wraps=attempt.check) as check:
+            eventually(lambda: check.call_count >= 2, "the attempt has withdrawn the other calls")
         (tmp_path / "open").touch()
         assert list(results) == list(range(6))
         assert attempt.reply.spans == [(1, True), (5, False)]
