@@ -110,6 +110,7 @@ class BatchSender:
     def send(
         self,
         entries: Sequence[Any],
+        limit_s: float,
         start: int = -1,
         workers: Sequence[str] = (),
         retries: int | None = None,
@@ -131,6 +132,7 @@ class BatchSender:
             batch.task = pickle.dumps(self.task._replace(classes=classes), 5)
             batch.entries, batch.form = data if parcel is None else parcel.source, self.form
             batch.first, batch.interim = start * self.form.chunksize, interim
+            batch.limit_s = limit_s
             session.totals.add_batch(len(data) + len(batch.task), needs.parcels.values())
             retries = session.retries if retries is None else retries
             return session.start(batch, needs, (parcel, self._key), workers, retries)

@@ -113,6 +113,7 @@ class BatchSizes:
         self._depth, self._is_starting, self._overdue = 1, True, 0
         self._call_s, self._size = capacity.speeds.get(function, (float("inf"), 1))
         self._planned: object = None
+        self._has_reply = False
         self._plan()
 
     def _plan(self) -> None:
@@ -151,9 +152,18 @@ class BatchSizes:
         self._plan()
         return min(loads, key=lambda host: loads[host] / self._shares[host])
 
+    def compute_limit(self, count: int) -> float:
+        """Return the seconds after which a host returns a batch's unstarted chunks.
+
+        The first batches trust an earlier map, whose calls may have been far quicker.
+        """
+        if self._has_reply:
+            return OVERRUN_S
+        return min(OVERRUN_S, PART_S + OVERRUN_S * count / max(self._size, 1))
+
     def adapt(self, reply: BatchReply) -> None:
         """Take the measurements of a batch into account."""
-        count = len(reply.outcomes)
+        count, self._has_reply = len(reply.outcomes), True
         size = int(count * BATCH_S / max(reply.seconds, 1e-6))
         self._is_starting &= len(reply.spans) == 1 and count <= self.least
         if self._is_starting and reply.entry_seconds:  # this saves a round of small batches

@@ -197,7 +197,9 @@ class CallQueue:
         retries = 0 if batch.interim else self._session.retries - first.losses
         try:
             entries = [call.entry for call in calls]
-            batch.future = batch.sender.send(entries, -1, first.workers, retries, batch.interim)
+            batch.future = batch.sender.send(
+                entries, CALLS_OVERRUN_S, -1, first.workers, retries, batch.interim
+            )
         except BaseException as error:  # such as KeyboardInterrupt
             self._settle(calls, Future.set_exception, repeat(error))
             raise

@@ -153,8 +153,7 @@ class _Run:
             self.attempt.check()
 
     def _is_overdue(self) -> bool:
-        limit = CALLS_OVERRUN_S if self._batch.interim else OVERRUN_S
-        return time.monotonic() > self._started + limit
+        return time.monotonic() > self._started + self._batch.limit_s
 
     def run_map(self, entries: Sequence[Any]) -> list[Any]:
         submitter, items, has_interim = self._submitter, entries, bool(self._batch.interim)

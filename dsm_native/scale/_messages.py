@@ -65,6 +65,7 @@ class Batch:
     form: Any  # that of the task
     entries: Any  # their pickle, or its `Source`
     first: int  # the position of the first item in its map, or -1 for single calls
+    limit_s: float  # after which the host starts no more entries
     interim: str  # the prefix of the board's keys for interim replies, if the submitter reads any
     revisions: list[tuple[str, int]]
     parcels: list[str]

@@ -290,7 +290,8 @@ class Stream:
         if start > self._first_failures.get(start // self._block, sys.maxsize):
             self._skip_block(start, entries)
         else:
-            future = self._sender.send(entries, start, host.workers if host else ())
+            limit_s = self._sizes.compute_limit(len(entries))
+            future = self._sender.send(entries, limit_s, start, host.workers if host else ())
             self._running[future], self._places[future] = batch, (host, time.monotonic())
             self._in_flight += len(entries)
             future.add_done_callback(self._note_reply)

@@ -65,6 +65,7 @@ class Idle:
     def submit(self, workers, retries, run, batch):
         future = futures.Future()
         future.entries, future.retries = pickle.loads(batch.entries), retries
+        future.limit_s = batch.limit_s
         self.batches.put(future)
         return future
 
@@ -207,6 +208,21 @@ def test_refills_of_a_buffer_share_a_batch_that_occupies_all_nodes(idle, monkeyp
             finish(batch, seconds=0.1, width=8)
         assert len(sizes) <= 4  # only the two lanes' first batches can be small
         assert list(results) == [1] * 8
+
+
+def test_host_soon_returns_a_batch_whose_size_trusts_an_earlier_map(idle):
+    batches = []
+    with HostsExecutor(None) as pool:
+        for _ in range(2):
+            results, count = pool.map(abs, range(9)), 0
+            while count < 9:
+                batches.append(batch := idle.take())
+                count += len(batch.entries)
+                finish(batch, seconds=1e-5)
+            assert list(results) == [1] * 9
+    *earlier, last = batches
+    assert len(last.entries) == 9
+    assert last.limit_s < min(batch.limit_s for batch in earlier) / 4
 
 
 def test_calls_of_a_lost_batch_use_one_retry_each(idle):
