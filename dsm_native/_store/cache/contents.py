@@ -69,7 +69,8 @@ def has_refusals(cache: CacheCore) -> bool:
     with contextlib.suppress(CorruptError):
         failures = cached_region(cache._handle, FAILURES + cache.name)
         keys = list_encoded_keys(failures) if len(failures) else ()
-        return any(cache._entry(key).dirty for key in keys)
+        # A restore records versions without an attempt.
+        return any(cache._entry(key).dirty and failures.get(key, ())[1:] for key in keys)
     return True
 
 

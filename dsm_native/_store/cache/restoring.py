@@ -128,6 +128,9 @@ def _resume(
         declare_store(handle, name, is_exempt=permit is None)  # until a process opens the cache
         if entries._dirty_count():  # a crash would restore them again
             expose(handle, name, permit or "")
+            with contextlib.suppress(StoreFullError):  # see `Failure` in write_back.py
+                for key in list_encoded_keys(entries._objects) if permit else ():
+                    marks[key] = (entries._entry(key).version,)
     if bound := lookup(handle, BOUNDS, name):
         entries._set_bound(*bound)
         entries._trim()

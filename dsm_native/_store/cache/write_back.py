@@ -65,7 +65,10 @@ _standbys: HandleSlot[Popen[bytes]] = HandleSlot()  # by the cache's name
 
 
 class Failure(NamedTuple):
-    """The failed saves of one version of a key. It is stored as a plain tuple."""
+    """The failed saves of one version of a key. It is stored as a plain tuple.
+
+    No checkpoint with a permit has an older value. A restore stores only the version, to say that.
+    """
 
     version: int = 0
     attempts: int = 0
@@ -203,13 +206,15 @@ class WriteBackCache(Cache[Key, Value]):
     def _save_expired(self, key: Any) -> None:
         def save() -> None:
             if (entry := self._entry(key)).dirty:
-                self._checkpoint_if_exposed()
+                is_replaced = self._checkpoint_if_newer({key: entry.version})
                 try:
                     self._storage.save({key: entry.value})
                 except Exception as error:
                     self._record_failure(key, entry, error)
                     raise
                 self._record_success(key, entry)
+                if not is_replaced:
+                    self._checkpoint_if_exposed()
 
         end = time.monotonic() + self._handle.lock_timeout
         while (found := self._entry(key)).dirty and self._has_expired(found):
@@ -250,6 +255,17 @@ class WriteBackCache(Cache[Key, Value]):
                 schedule.save_if_scheduled(self._handle, final=False, flushes=False)
             checkpoints.withdraw(self._handle, self.name, permits)
 
+    def _checkpoint_if_newer(self, versions: dict[Any, int]) -> bool:
+        """Replace the checkpoints if they may lack a version, and return whether that is so.
+
+        Otherwise they stay until a save succeeds, because it may be impossible to write another.
+        """
+        if not self._is_exposed():
+            return False
+        if is_newer := any(self._failures.get(key, (0,))[0] != versions[key] for key in versions):
+            self._checkpoint_if_exposed()
+        return is_newer
+
     def _save_all(self, end: float) -> _Unsaved:
         """Save all dirty entries with the saving lock held. This answers a checkpoint's request."""
         token = checkpoints.start_flush(self._handle, self.name)
@@ -261,18 +277,23 @@ class WriteBackCache(Cache[Key, Value]):
 
     def _save(self, tickets: list[int], end: float = math.inf) -> _Unsaved:
         """Save entries with the saving lock held, and start no batch after `end`."""
-        unsaved, covered = _Unsaved(), {}
+        unsaved, covered, is_replaced, has_saved = _Unsaved(), {}, False, False
         if len(tickets) > BATCH and self._is_exposed():  # one checkpoint serves a whole backlog
             covered = {key: self._entry(key).version for key in self._keys_of(tickets)}
-            self._checkpoint_if_exposed()
+            is_replaced = self._checkpoint_if_newer(covered)
         for first in range(0, len(tickets), BATCH):
             if time.monotonic() >= end:
                 unsaved.count += len(self._keys_of(tickets[first:]))
                 break
             entries = self._read_dirty(tickets[first : first + BATCH])
-            if any(covered.get(key) != entry.version for key, entry in entries.items()):
-                self._checkpoint_if_exposed()
+            versions = {key: entry.version for key, entry in entries.items()}
+            changed = {key: it for key, it in versions.items() if covered.get(key) != it}
+            is_replaced |= self._checkpoint_if_newer(changed)
+            unsaved_before = unsaved.count
             self._save_batch(entries, end, unsaved)
+            has_saved |= unsaved.count - unsaved_before < len(entries)
+        if has_saved and not is_replaced:  # other programs may change the saved rows
+            self._checkpoint_if_exposed()
         self._trim()
         return unsaved
 

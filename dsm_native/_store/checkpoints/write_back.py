@@ -11,6 +11,7 @@ withdrawn before the backing store can get a newer value.
    one creates a permit. The cache is *exposed* while the cluster lists any permit for it.
 3. Before each save of an exposed cache, the saver takes a scheduled checkpoint if it can, and
    withdraws the earlier permits. A checkpoint in which the cache is flushed creates no new one.
+   For values that were restored or have been tried before, it does so only after a successful save.
 
 A permit is created and listed before the snapshot point, and a saver reads its entries before that
 list. A saver that misses a permit therefore saves nothing newer than its checkpoint. A kill can

@@ -5,14 +5,16 @@ A restore from the directory of a running cluster stands for a start after a pow
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
 import shutil
 import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
-from processes import eventually
+from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native._store.cache import write_back
@@ -25,6 +27,7 @@ class Database:
 
     def __init__(self, rows=()):
         self.rows, self.is_down, self.after_save = dict(rows), False, lambda: None
+        self.locked = set()  # the keys that it refuses
 
     def __getitem__(self, key):
         return self.rows[key]
@@ -36,7 +39,7 @@ class Database:
         del self.rows[key]
 
     def update(self, values):
-        if self.is_down:
+        if self.is_down or not self.locked.isdisjoint(values):
             raise OSError("the database is down")
         self.rows.update(values)
         self.after_save()
@@ -48,6 +51,7 @@ class Database:
 @pytest.fixture(autouse=True)
 def _quick_savers(monkeypatch):
     monkeypatch.setattr(write_back, "PAUSE_S", 0.01)
+    monkeypatch.setattr(checkpoints, "ANSWER_S", TIMEOUT_S)  # on a busy machine too
 
 
 @pytest.fixture
@@ -83,6 +87,10 @@ def recover(restored, rows):
     with restored:
         open_cache(restored, database := Database(rows)).flush()
     return database.rows
+
+
+def fill_disk(*_arguments, **_options):
+    raise OSError("the disk is full")
 
 
 def refuse(cache, database, **values):
@@ -203,17 +211,36 @@ def test_put_that_races_the_final_checkpoint_is_restored(service, monkeypatch):
 
 
 def test_restart_after_failed_checkpoints_retains_the_newest(service, monkeypatch):
-    def fail(*_arguments, **_options):
-        raise OSError("the disk is full")
-
     cache = open_cache(service, database := Database())
     refuse(cache, database, ada=100)
     save_periodically(service)
     with monkeypatch.context() as patch:
-        patch.setattr(schedule, "save_if_scheduled", fail)
+        patch.setattr(schedule, "save_if_scheduled", fill_disk)
         database.is_down, cache["ada"] = False, 250
         cache.flush()
         assert recover(crash(service), database.rows) == {"ada": 250}
+
+
+@pytest.mark.usefixtures("_no_savers")
+@pytest.mark.parametrize(
+    ("cause", "batch"), [("full disk", 1), ("no schedule", 1), ("no schedule", 200)]
+)
+def test_permit_without_a_successor_lasts_until_a_save_succeeds(service, monkeypatch, cause, batch):
+    monkeypatch.setattr(write_back, "BATCH", batch)
+    refuse(open_cache(service, database := Database()), database, ada=100, bob=1)
+    save_periodically(service)
+    with contextlib.ExitStack() as stack:
+        cluster = service if cause == "full disk" else stack.enter_context(crash(service))
+        if cause == "full disk":
+            stack.enter_context(mock.patch.object(schedule, "save_if_scheduled", fill_disk))
+        refuse(cache := open_cache(cluster, database), database)
+        during_outage = crash(service)
+        database.is_down, database.locked = False, {"bob"}
+        with pytest.raises(dsm.DSMError, match="1 values"):
+            cache.flush()
+        after_save, database.locked = crash(service), set()
+        assert recover(during_outage, {}) == {"ada": 100, "bob": 1}
+        assert recover(after_save, {"ada": 250}) == {"ada": 250}  # as another program has written
 
 
 def test_checkpoint_wakes_the_saver_of_its_own_process(service, tmp_path, monkeypatch):
