@@ -9,6 +9,7 @@
 #include "../stripe/losses.h"
 #include "../stripe/put.h"
 #include "decide.h"
+#include "overwrite.h"
 #include "recycle.h"
 #include "stripe_notify.h"
 
@@ -27,9 +28,8 @@ static bool repair(dsm_change *self) {
          dsm_change_find(self) == DSM_OK;
 }
 
-/* Locks the stripe and looks up the key. On failure, no lock is held. */
-static dsm_status begin(dsm_change *self, dsm_call *call, const dsm_key *key, uint32_t replicas,
-                        bool recycles) {
+static inline dsm_status lock_stripe(dsm_change *self, dsm_call *call, const dsm_key *key,
+                                     uint32_t replicas, bool recycles) {
   self->call = call;
   self->key = key;
   self->stripe = dsm_key_stripe(call->space, key->hash);
@@ -38,11 +38,21 @@ static dsm_status begin(dsm_change *self, dsm_call *call, const dsm_key *key, ui
   DSM_TRY(DSM_UNLIKELY(recycles) ? dsm_stripe_take_recycling(call, self->stripe, &self->route)
                                  : dsm_stripe_take(call, self->stripe, &self->route));
   self->replicas = replicas < self->route.count ? replicas : self->route.count;
-  dsm_status status = dsm_change_find(self);
+  return DSM_OK;
+}
+
+/* Repairs the corruption that a lookup has found. On failure, it unlocks the stripe. */
+static inline dsm_status check_lookup(dsm_change *self, dsm_status status) {
   if (DSM_UNLIKELY(status == DSM_CORRUPT || (status == DSM_OK && dsm_change_doubtful(self))))
     status = repair(self) ? DSM_OK : DSM_CORRUPT;
-  if (DSM_UNLIKELY(status != DSM_OK)) dsm_stripe_drop(call, self->stripe, &self->route);
+  if (DSM_UNLIKELY(status != DSM_OK)) dsm_stripe_drop(self->call, self->stripe, &self->route);
   return status;
+}
+
+/* Locks the stripe and looks up the key. On failure, no lock is held. */
+static dsm_status begin(dsm_change *self, dsm_call *call, const dsm_key *key, uint32_t replicas) {
+  DSM_TRY(lock_stripe(self, call, key, replicas, false));
+  return check_lookup(self, dsm_change_find(self));
 }
 
 /* Unlocks the stripe and returns `status`. */
@@ -51,22 +61,37 @@ static dsm_status end(dsm_change *self, dsm_status status) {
   return status;
 }
 
-static inline dsm_status begin_put(dsm_putting *self, dsm_call *call, const dsm_key *key,
-                                   const dsm_value *value, uint32_t replicas) {
+static inline dsm_status lock_for_put(dsm_putting *self, dsm_call *call, const dsm_key *key,
+                                      const dsm_value *value, uint32_t replicas) {
   ask_ahead(call, key);
   self->value = value;
   self->source_object = NULL;
   DSM_TRY(dsm_new_object_make(call, key, value, &self->wanted));
-  return begin(&self->change, call, key, replicas, dsm_recycle_applies(&self->wanted));
+  return lock_stripe(&self->change, call, key, replicas, dsm_recycle_applies(&self->wanted));
+}
+
+static inline dsm_status begin_put(dsm_putting *self, dsm_call *call, const dsm_key *key,
+                                   const dsm_value *value, uint32_t replicas) {
+  DSM_TRY(lock_for_put(self, call, key, value, replicas));
+  return check_lookup(&self->change, dsm_change_find(&self->change));
 }
 
 static inline dsm_status try_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
                                  dsm_condition condition, uint64_t *version) {
   dsm_putting self;
-  DSM_TRY(begin_put(&self, call, key, value, condition.replicas));
+  dsm_table tables[DSM_REPLICAS_MAX];
+  bool seen;
+  DSM_TRY(lock_for_put(&self, call, key, value, condition.replicas));
+  dsm_status status = dsm_change_fetch(&self.change, tables, &seen);
+  if (status == DSM_OK && seen && condition.if_version == DSM_ANY_VERSION &&
+      dsm_overwrite_suits(key, value)) {
+    *version = dsm_overwrite_locked(&self.change, tables, value);
+    if (*version) return end(&self.change, DSM_OK);
+  }
+  if (status == DSM_OK) status = dsm_change_probe(&self.change, tables);
+  DSM_TRY(check_lookup(&self.change, status));
   bool recycles =
       DSM_UNLIKELY(dsm_recycle_applies(&self.wanted)) && dsm_recycle_is_worthwhile(&self);
-  dsm_status status;
   do {
     status = dsm_change_check(&self.change, condition.if_version, version);
     if (status == DSM_OK) status = dsm_put_locked(&self);
@@ -102,7 +127,7 @@ dsm_status dsm_delete(dsm_call *call, const dsm_key *key, dsm_condition conditio
                       uint64_t *version) {
   dsm_change self;
   ask_ahead(call, key);
-  DSM_TRY(begin(&self, call, key, condition.replicas, false));
+  DSM_TRY(begin(&self, call, key, condition.replicas));
   dsm_status status;
   do {
     status = dsm_change_check(&self, condition.if_version, version);
@@ -153,7 +178,7 @@ static inline dsm_status try_add(dsm_call *call, const dsm_key *key, int64_t dif
                                  uint32_t replicas, int64_t *result, uint64_t *version) {
   dsm_putting self;
   ask_ahead(call, key);
-  DSM_TRY(begin(&self.change, call, key, replicas, false));
+  DSM_TRY(begin(&self.change, call, key, replicas));
   dsm_status status;
   do status = add_locked(&self, difference, result);
   while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self.change));
@@ -246,7 +271,7 @@ static inline dsm_status try_put_decided(dsm_call *call, const dsm_key *key, uin
   dsm_putting self;
   self.source_object = NULL;
   ask_ahead(call, key);
-  DSM_TRY(begin(&self.change, call, key, replicas, false));
+  DSM_TRY(begin(&self.change, call, key, replicas));
   dsm_status status;
   do status = decide_locked(&self, decide, context);
   while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self.change));
@@ -263,7 +288,7 @@ dsm_status dsm_delete_if(dsm_call *call, const dsm_key *key, uint32_t replicas,
   dsm_change self;
   dsm_present object;
   bool there;
-  DSM_TRY(begin(&self, call, key, replicas, false));
+  DSM_TRY(begin(&self, call, key, replicas));
   dsm_status status;
   do {
     status = read_primary(&self, &object, &there);

@@ -8,9 +8,9 @@
 #include "summary.h"
 
 /* Separate passes let the cache misses of all replicas overlap: first slots, then objects. */
-dsm_status dsm_change_find(dsm_change *self) {
+dsm_status dsm_change_fetch(dsm_change *self, dsm_table *tables, bool *seen) {
   const dsm_space *space = self->call->space;
-  dsm_table tables[DSM_REPLICAS_MAX];
+  *seen = !self->call->prefetched;
   for (uint32_t i = 0; i < self->replicas; i++) {
     unsigned node = self->route.nodes[i];
     DSM_TRY(dsm_table_read(self->call, node, self->stripe, &tables[i]));
@@ -18,11 +18,23 @@ dsm_status dsm_change_find(dsm_change *self) {
       dsm_fetch_for_write(&tables[i].slots[dsm_slot_home(self->key->hash, tables[i].capacity)]);
   }
   for (uint32_t i = 0; i < self->replicas && !self->call->prefetched; i++)
-    if (tables[i].slots) dsm_fetch_home(space, self->route.nodes[i], &tables[i], self->key->hash);
+    *seen &=
+        tables[i].slots && dsm_fetch_home(space, self->route.nodes[i], &tables[i], self->key->hash);
+  return DSM_OK;
+}
+
+dsm_status dsm_change_probe(dsm_change *self, const dsm_table *tables) {
   for (uint32_t i = 0; i < self->replicas; i++)
     DSM_TRY(dsm_table_probe(self->call, self->route.nodes[i], self->stripe, &tables[i], self->key,
                             &self->found[i]));
   return DSM_OK;
+}
+
+__attribute__((flatten)) dsm_status dsm_change_find(dsm_change *self) {
+  dsm_table tables[DSM_REPLICAS_MAX];
+  bool seen;
+  DSM_TRY(dsm_change_fetch(self, tables, &seen));
+  return dsm_change_probe(self, tables);
 }
 
 bool dsm_change_way_valid(dsm_change *self) {

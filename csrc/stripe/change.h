@@ -28,6 +28,10 @@ typedef struct dsm_change {
 
 /* Looks up the key at every replica again, after a table has grown. */
 dsm_status dsm_change_find(dsm_change *self);
+/* The first half of that lookup reads each replica's table. Unless the caller has prefetched the
+ * key, it does so, and sets *seen if every replica seems to have the key. */
+dsm_status dsm_change_fetch(dsm_change *self, dsm_table *tables, bool *seen);
+dsm_status dsm_change_probe(dsm_change *self, const dsm_table *tables);
 
 /* For a single replica: verifies the slots on the key's probe path, because a corrupt one could be
  * the key's. */

@@ -80,12 +80,13 @@ static void inspect(void) {
   }
 }
 
-static void overwrite(uint64_t bytes_before, uint64_t bytes_after) {
+/* With an odd seed, the value has one part, so a small one is overwritten in a single pass. */
+static void overwrite(uint64_t bytes_before, uint64_t bytes_after, uint64_t seed) {
   CHECK_EQUAL(fixture_put(&self, KEY, 1, bytes_before), DSM_OK);
   inspect();
   stores_seen = 0;
   dsm_crash_hook = after_store;
-  CHECK_EQUAL(fixture_put(&self, KEY, 2, bytes_after), DSM_OK);
+  CHECK_EQUAL(fixture_put(&self, KEY, seed, bytes_after), DSM_OK);
   dsm_crash_hook = NULL;
   CHECK(stores_seen >= 4 * replica_count);
   for (uint32_t i = 0; i < replica_count; i++) {
@@ -102,7 +103,9 @@ int main(void) {
     self = fixture_create(&(fixture_shape){"ctest-order", 3, copies, 1, 8u << 20});
     for (uint64_t key = KEY + 1; key < KEY + NEIGHBOURS; key++)
       CHECK_EQUAL(fixture_put(&self, key, key, 100), DSM_OK);
-    for (unsigned i = 0; i < count * count; i++) overwrite(sizes[i / count], sizes[i % count]);
+    for (uint64_t seed = 2; seed <= 3; seed++)
+      for (unsigned i = 0; i < count * count; i++)
+        overwrite(sizes[i / count], sizes[i % count], seed);
     fixture_check_clean(&self);
     fixture_close(&self, true);
     dsm_sim_stop();

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "../../csrc/object/batch.h"
+#include "../../csrc/object/overwrite.h"
 #include "../../csrc/object/read.h"
 #include "../../csrc/stripe/table.h"
 #include "snapshot.h"

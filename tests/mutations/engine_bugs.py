@@ -46,6 +46,13 @@ BUGS = (
         "  for (uint32_t i = 0; i < change->replicas; i++) list_put(self, &log, i);",
     ),
     Bug(
+        "a single-pass overwrite writes the primary before the backups",
+        "engine",
+        "object/overwrite.c",
+        "  for (uint32_t i = replicas; i-- > 0; log.count",
+        "  for (uint32_t i = 0; i < replicas; i++, log.count",
+    ),
+    Bug(
         "the slot is published before the object has its version",
         "engine",
         "stripe/put.c",

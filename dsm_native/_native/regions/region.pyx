@@ -41,7 +41,7 @@ cdef extern from "stripe/prefetch.h":
     void dsm_ahead_slabs(dsm_ahead *ahead, const dsm_space *space, uint64_t length) noexcept
     void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, int region) noexcept
 
-cdef extern from "object/batch.h":
+cdef extern from "object/overwrite.h":
     uint64_t dsm_batch_overwrite(dsm_space *space, const dsm_ahead *ahead, const dsm_key *key,
                                  const dsm_value *value, uint32_t replicas) noexcept
 

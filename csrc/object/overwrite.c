@@ -1,5 +1,5 @@
 /* Checks every replica, and only then writes the objects and the intent. */
-#include "batch.h"
+#include "overwrite.h"
 
 #include "../base/crash.h"
 #include "../stripe/fetch.h"
@@ -38,19 +38,17 @@ static inline dsm_atomic_u64 *find_slot(dsm_atomic_u64 *slots, uint32_t capacity
   return NULL;
 }
 
-/* True if the object has the key and a narrow extent, and equals the primary's or is sound. */
-static inline bool check_object(overwrite *self, const uint8_t *base, uint64_t offset,
-                                bool is_primary, uint64_t *bytes) {
+static inline uint64_t value_length(uint64_t shape) {
+  return shape & ((1ull << 40) - 1);
+}
+
+/* True if the object has the key, and equals the primary's or is sound. It is inside its slab. */
+static inline bool check_object(overwrite *self, const dsm_object_shm *object, uint64_t shape,
+                                bool is_primary) {
   const dsm_key *key = self->key;
-  const dsm_object_shm *object = (const void *)(base + offset);
   uint64_t version = dsm_load_relaxed_u64(&object->version);
-  uint64_t shape = dsm_load_relaxed_u64(&object->shape);
   uint64_t binding = dsm_load_relaxed_u64(&object->binding);
-  uint64_t value_bytes = shape & ((1ull << 40) - 1);
-  *bytes = sizeof *object + key->length + value_bytes;
-  if (dsm_slab_is_wide(*bytes) || *bytes > self->space->layout.node_bytes - offset ||
-      dsm_copy_compare(object + 1, key->bytes, key->length) != 0)
-    return false;
+  if (dsm_copy_compare(object + 1, key->bytes, key->length) != 0) return false;
   if (!is_primary)
     return version == self->old_version && shape == self->old_shape && binding == self->old_binding;
   self->old_version = version, self->old_shape = shape, self->old_binding = binding;
@@ -58,7 +56,8 @@ static inline bool check_object(overwrite *self, const uint8_t *base, uint64_t o
       (uint8_t)(shape >> 40) >= DSM_CODEC_ABSENT ||
       (uint32_t)binding != ((uint32_t)key->region << 16 | key->length))
     return false;
-  uint64_t value_hash = dsm_value_hash((const uint8_t *)(object + 1) + key->length, value_bytes);
+  uint64_t value_hash =
+      dsm_value_hash((const uint8_t *)(object + 1) + key->length, value_length(shape));
   return binding >> 32 == dsm_object_checksum(version, shape, binding, key->hash, value_hash);
 }
 
@@ -78,7 +77,7 @@ static inline bool find_place(overwrite *self, unsigned node, const dsm_table *t
                               bool is_primary, place *out) {
   const dsm_stripe_copy_shm *copy =
       (const void *)(out->base + out->gen - offsetof(dsm_stripe_copy_shm, gen));
-  uint64_t word = 0, old_bytes;
+  uint64_t word = 0;
   if (!table->slots || (dsm_load_relaxed_u64(&copy->table) & DSM_SEAL_VALUE_MASK) !=
                            (table->offset / DSM_ALLOC_UNIT_BYTES << 6 | table->size))
     return false;
@@ -88,9 +87,13 @@ static inline bool find_place(overwrite *self, unsigned node, const dsm_table *t
   out->old_object = dsm_slot_offset(word);
   if (!slot || !dsm_offset_fits(self->space, out->old_object)) return false;
   out->slot = (uint64_t)((const uint8_t *)slot - out->base);
-  return check_object(self, out->base, out->old_object, is_primary, &old_bytes) &&
-         dsm_slab_exchange_find(self->space, node, self->stripe, out->old_object, old_bytes,
-                                self->bytes, &out->slab);
+  const dsm_object_shm *object = (const void *)(out->base + out->old_object);
+  uint64_t shape = dsm_load_relaxed_u64(&object->shape);
+  uint64_t old_bytes = sizeof *object + self->key->length + value_length(shape);
+  /* A full slab is the usual obstacle, so the slab is checked first. */
+  return dsm_slab_exchange_find(self->space, node, self->stripe, out->old_object, old_bytes,
+                                self->bytes, &out->slab) &&
+         check_object(self, object, shape, is_primary);
 }
 
 static inline void list_store(dsm_intent_entry_shm *entry, dsm_locator locator, uint64_t value) {
@@ -121,21 +124,21 @@ static inline void write_object(const place *at, const dsm_key *key, const dsm_v
   dsm_copy_in((uint8_t *)(object + 1) + key->length, value->parts[0].bytes, value->length);
 }
 
-/* `count` is that of the route. The usual values are constants, so that the loops are unrolled. */
+/* `count` is that of the route. */
 __attribute__((always_inline)) static inline uint64_t
-overwrite_locked(dsm_call *call, const dsm_ahead *ahead, const dsm_route *route, const dsm_key *key,
-                 const dsm_value *value, uint32_t count, uint32_t replicas) {
+overwrite_replicas(dsm_call *call, const dsm_table *tables, const dsm_route *route,
+                   const dsm_key *key, const dsm_value *value, uint32_t count, uint32_t replicas) {
   overwrite self = {.space = call->space,
                     .key = key,
-                    .stripe = ahead->stripe,
+                    .stripe = dsm_key_stripe(call->space, key->hash),
                     .bytes = sizeof(dsm_object_shm) + key->length + value->length};
   place places[DSM_REPLICAS_MAX];
-  if (count != ahead->count || dsm_snapshot_word(self.space) != 0) return 0;
+  if (dsm_snapshot_word(self.space) != 0) return 0;
 #pragma GCC unroll 2
   for (uint32_t i = 0; i < count; i++) {
     unsigned node = route->nodes[i];
-    if (node != ahead->nodes[i] || !read_gen(&self, node, &places[i]) ||
-        (i < replicas && !find_place(&self, node, &ahead->tables[i], i == 0, &places[i])))
+    if (!read_gen(&self, node, &places[i]) ||
+        (i < replicas && !find_place(&self, node, &tables[i], i == 0, &places[i])))
       return 0;
   }
   if (self.old_version > self.gen++) return 0;
@@ -155,24 +158,40 @@ overwrite_locked(dsm_call *call, const dsm_ahead *ahead, const dsm_route *route,
   return dsm_log_commit(&log) == DSM_OK ? self.gen : 0;
 }
 
+/* Calls overwrite_replicas with constants for the usual counts, so that its loops are unrolled. */
+__attribute__((always_inline)) static inline uint64_t
+overwrite_route(dsm_call *call, const dsm_table *tables, const dsm_route *route, const dsm_key *key,
+                const dsm_value *value, uint32_t replicas) {
+  if (route->count == 1) return overwrite_replicas(call, tables, route, key, value, 1, 1);
+  if (route->count == 2 && replicas >= 2)
+    return overwrite_replicas(call, tables, route, key, value, 2, 2);
+  return overwrite_replicas(call, tables, route, key, value, route->count,
+                            replicas < route->count ? replicas : route->count);
+}
+
+__attribute__((flatten)) uint64_t
+dsm_overwrite_locked(const dsm_change *change, const dsm_table *tables, const dsm_value *value) {
+  return overwrite_route(change->call, tables, &change->route, change->key, value,
+                         change->replicas);
+}
+
+static inline bool has_same_nodes(const dsm_ahead *ahead, const dsm_route *route) {
+  for (uint32_t i = 0; i < ahead->count; i++)
+    if (i == route->count || ahead->nodes[i] != route->nodes[i]) return false;
+  return ahead->count == route->count;
+}
+
 __attribute__((flatten)) uint64_t dsm_batch_overwrite(dsm_space *space, const dsm_ahead *ahead,
                                                       const dsm_key *key, const dsm_value *value,
                                                       uint32_t replicas) {
-  if (!ahead->count || !(ahead->slabs[0] & DSM_AHEAD_PRESENT) || value->part_count != 1 ||
-      value->codec >= DSM_CODEC_ABSENT ||
-      dsm_slab_is_wide(sizeof(dsm_object_shm) + key->length + value->length))
+  if (!ahead->count || !(ahead->slabs[0] & DSM_AHEAD_PRESENT) || !dsm_overwrite_suits(key, value))
     return 0;
   dsm_call call = dsm_call_make(space, 0);
   dsm_route route;
   if (dsm_stripe_take(&call, ahead->stripe, &route) != DSM_OK) return 0;
-  uint64_t version;
-  if (replicas > route.count) replicas = route.count;
-  if (route.count == 1)
-    version = overwrite_locked(&call, ahead, &route, key, value, 1, 1);
-  else if (route.count == 2 && replicas == 2)
-    version = overwrite_locked(&call, ahead, &route, key, value, 2, 2);
-  else
-    version = overwrite_locked(&call, ahead, &route, key, value, route.count, replicas);
+  uint64_t version = has_same_nodes(ahead, &route)
+                         ? overwrite_route(&call, ahead->tables, &route, key, value, replicas)
+                         : 0;
   dsm_stripe_drop_keys(&call, ahead->stripe, &route, version ? dsm_topic_key_bit(key->hash) : 0);
   return version;
 }
