@@ -347,6 +347,7 @@ _hooks.register("publish_main_names", lambda: _import("_tasks.shipping.definitio
 _hooks.register("frozen_images", lambda: _import("_values.frozen.images"))
 _hooks.register("frozen_pickles", lambda: _import("_values.frozen.unpickling"))
 _hooks.register("sessions", lambda: _import("_store.regions.sessions"))
+_hooks.register("key locks", lambda: _import("_store.regions.key_lock"))
 _hooks.register("ensure_guard", lambda: _import("_tasks.nodes.lifetimes").ensure_guard)
 _hooks.register("start_standby", lambda: _import("_cluster.standby").start_standby)
 _hooks.register("saved caches", lambda: _import("_store.cache.restoring"))

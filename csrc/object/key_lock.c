@@ -1,6 +1,7 @@
 /* Reads, takes and releases the record of a key lock, in its stripe's slot or as an object. */
 #include "key_lock.h"
 
+#include "../base/atomic_ordered.h"
 #include "../base/crash.h"
 #include "../mem/backing.h"
 #include "../mem/dead_holders.h"
@@ -164,11 +165,12 @@ dsm_status dsm_key_lock_release(dsm_call *call, const dsm_key *key, uint32_t rep
   dsm_key_lock_shm *slot = slot_of(call->space, stripe);
   uint64_t state = dsm_load_relaxed_u64(&slot->state);
   dsm_key_holder_shm holder = *self;
-  if ((state & ~1ull) != state_of(key, self) || !dsm_cas_acq_rel_u64(&slot->state, &state, 0))
+  if ((state & ~1ull) != state_of(key, self) ||
+      !dsm_cas_u64(&slot->state, &state, 0, DSM_ORDER_SEQ_CST, DSM_ORDER_SEQ_CST))
     return dsm_delete_if(call, key, replicas, is_held_by, &holder);
   DSM_CRASH_POINT("key_lock.released");
-  dsm_fence_seq_cst(); /* a waiter either sees the free slot, or has set the flag by now */
-  if (dsm_load_relaxed_u32(&dsm_space_lock(call->space, stripe)->pending) & DSM_PENDING_NOTIFY)
+  /* Both accesses are seq_cst, so a waiter either sees the free slot or has set the flag by now. */
+  if (dsm_load_seq_cst_u32(&dsm_space_lock(call->space, stripe)->pending) & DSM_PENDING_NOTIFY)
     dsm_change_notify(call->space, stripe);
   return DSM_OK;
 }

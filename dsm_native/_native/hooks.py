@@ -16,6 +16,7 @@ Hook: TypeAlias = Literal[
     "frozen_images",  # the module that stores the bytes of frozen containers
     "frozen_pickles",  # the module that loads the pickles of frozen files
     "sessions",  # the module that registers the handovers of locks and queues
+    "key locks",  # the module that defines `KeyLock`
     "message_class",  # the type of the messages that a user's protocol receives
     "ensure_guard",  # starts the process that ends an abandoned cluster
     "start_standby",  # starts the process that saves a write-back cache after a kill

@@ -87,13 +87,17 @@ cdef enum:
 
 
 cdef dsm_key_holder_shm own_process  # its pid is 0 until first needed, and again after a fork
+cdef uint64_t main_thread  # loaded with `own_process`
+cdef type lock_class = None
 cdef object plain_acquire = None, plain_release = None
 
 
-def inline_methods(acquire, release):
-    """Let `with` skip these two methods, which only call the core, unless they are replaced."""
-    global plain_acquire, plain_release
-    plain_acquire, plain_release = acquire, release
+def register_class(type subclass not None):
+    """Set the public class. `with` skips its `acquire` and `release` unless they are replaced."""
+    global lock_class, plain_acquire, plain_release
+    if not issubclass(subclass, KeyLockCore):
+        raise TypeError(f"cannot register {subclass!r}: it is no subclass of KeyLockCore")
+    lock_class, plain_acquire, plain_release = subclass, subclass.acquire, subclass.release
 
 
 cdef inline bint has_method(object lock, str name, object method) noexcept:
@@ -108,6 +112,8 @@ call_in_child(_forget_identity)
 
 
 cdef int load_identity() except -1:
+    global main_thread
+    main_thread = threading.main_thread().ident
     pid, own_process.start_ticks = process_self()
     own_process.pid = pid
     return 0
@@ -169,7 +175,8 @@ cdef class KeyLockTable:
 
     cdef readonly RegionCore region  # its keys are the names
     cdef Handle handle
-    cdef dict contexts  # hash of a lock that this process holds -> the context that acquired it
+    # The hash of a lock that a thread other than the main one holds -> the context that acquired it
+    cdef dict contexts
 
     def __cinit__(self, RegionCore region not None):
         cdef Call call = Call(region.handle)
@@ -291,36 +298,46 @@ cdef class KeyLockCore:
         return self.bind().holder(self._name)
 
     @cython.final
-    cdef KeyLockTable bind(self):
+    cdef inline KeyLockTable bind(self):
         # Encodes the lock's name on first use.
         cdef KeyLockTable table = self._table
+        return self.encode_name() if table is None else table
+
+    @cython.final
+    cdef KeyLockTable encode_name(self):
+        cdef KeyLockTable table
         cdef Handle handle
         cdef dsm_key encoded
-        cdef uint8_t short_name[SHORT_NAME_BYTES]
-        if table is not None:
-            return table
         if isinstance(self._region, RegionCore):
             handle, number = (<RegionCore>self._region).handle, (<RegionCore>self._region).index
         else:
             handle, number = self._region._handle, self._region._number
-        table = handle.kept.get("key locks")
+        table = handle.kept.get("key_locks")  # an identifier is interned, and so compared quickly
         if table is None:
             table = self._open_table()
-        long_name = None
-        encoded.length = write_short_name(short_name, number, self._key)
-        if encoded.length:
-            handle_ready(handle)
-            encoded.bytes, encoded.kind = self.short_name, DSM_KEY_TUPLE
-            encoded.region = table.region.index
-            encoded.hash = dsm_key_hash(handle.space, short_name, encoded.length, DSM_KEY_TUPLE,
-                                        encoded.region)
-        else:
-            long_name = table.encode((number, self._key), &encoded)
+        handle_ready(handle)
+        with cython.critical_section(self):
+            if self._table is not None or self.encode_short_name(table, number):
+                return table
+        long_name = table.encode((number, self._key), &encoded)
         with cython.critical_section(self):
             if self._table is None:
-                self.encoded, self.short_name, self.long_name = encoded, short_name, long_name
+                self.encoded, self.long_name = encoded, long_name
                 self._table = table
         return table
+
+    @cython.final
+    cdef inline bint encode_short_name(self, KeyLockTable table, object number) except -1:
+        # Runs no Python code. Returns False if the key is long or has another type.
+        cdef uint32_t length = write_short_name(self.short_name, number, self._key)
+        if length == 0:
+            return False
+        self.encoded.bytes, self.encoded.length = self.short_name, length
+        self.encoded.kind, self.encoded.region = DSM_KEY_TUPLE, table.region.index
+        self.encoded.hash = dsm_key_hash(table.handle.space, self.short_name, length, DSM_KEY_TUPLE,
+                                         table.region.index)
+        self._table = table
+        return True
 
     @cython.final
     cdef bint attempt(self, const dsm_key_holder_shm *caller, bint spins,
@@ -342,7 +359,7 @@ cdef class KeyLockCore:
                 break
         self.held = caller[0]
         self.acquisitions += 1
-        if current_context() != NULL:
+        if caller.thread != main_thread and current_context() != NULL:
             table.contexts[self.encoded.hash] = <object>current_context()
         with cython.critical_section(self):
             self.owner_died = holder.pid or None
@@ -496,14 +513,14 @@ cdef class KeyLockCore:
                 f"parent process {self.held.pid}")
         cdef Handle handle = self._table.handle
         caller.thread = self.held.thread  # any thread may release
-        try:
-            if handle.cluster != NULL and dsm__has_stamps(handle.space):
+        if handle.cluster != NULL and dsm__has_stamps(handle.space):
+            try:
                 publish_session_for(handle, "key", *self._name)
-        except StalledError:  # the release is repeated
-            raise
-        except BaseException:
-            self.free(&caller)
-            raise
+            except StalledError:  # the release is repeated
+                raise
+            except BaseException:
+                self.free(&caller)
+                raise
         self.free(&caller)
         return 0
 
@@ -565,3 +582,10 @@ cdef class KeyLockCore:
         except BaseException:
             self.release_if_held(acquisition)  # it may have been interrupted before the release
             raise
+
+
+def create_key_lock(region, key, /):
+    """Return `KeyLock(region, key)`, without the cost of calling a class."""
+    cdef KeyLockCore lock = <KeyLockCore>lock_class.__new__(lock_class)
+    lock._region, lock._key = region, key
+    return lock

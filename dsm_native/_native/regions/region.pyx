@@ -25,6 +25,7 @@ from dsm_native._native.waiting cimport Call, TimedCall
 
 from contextlib import suppress
 
+from dsm_native._native import hooks
 from dsm_native._native.regions.mapping_arguments import (
     count_stored, iterate_pairs, may_read_ahead, plain_amount,
 )
@@ -61,6 +62,8 @@ cdef enum:
     USUAL_RECORD_BYTES = 300
     BULK_KEYS_MIN = 50_000  # fewer do not repay two passes over the stripes
     HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
+
+cdef object create_key_lock = None  # until the first lock
 
 
 cdef struct Ahead:
@@ -459,6 +462,17 @@ cdef class RegionCore(RegionReader):
         change.condition.replicas = self.replication_factor
         self.change(&change, key, timeout)
         return change.counter
+
+    def lock(self, key):
+        """Return the cluster-wide lock of a key, whether or not the key has a value.
+
+        The lock excludes only other holders of it. Reads, writes and transactions continue. If
+        the holder is killed, the lock is released at once. See `KeyLock`.
+        """
+        global create_key_lock
+        if create_key_lock is None:
+            create_key_lock = hooks.resolve("key locks").create_key_lock
+        return create_key_lock(self, key)
 
 
 cdef double seconds_of(object timeout) except? -1:

@@ -16,7 +16,8 @@ from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
 from dsm_native._native.parsing import Duration, optional_timeout, parse_seconds
 from dsm_native._native.primitives.event_loops import has_line
 from dsm_native._native.primitives.listener import KeyWatch
-from dsm_native._native.regions.key_lock import KeyLockCore, KeyLockTable, KeyTurn, inline_methods
+from dsm_native._native.regions.key_lock import KeyLockCore, KeyLockTable, KeyTurn, register_class
+from dsm_native._native.regions.key_lock import create_key_lock as create_key_lock
 from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.waiting import Awaited, process_alive, process_state
 from dsm_native._store.regions.hidden import cached_region
@@ -40,9 +41,9 @@ def _describe_holder(holder: Holder) -> str:
 
 
 def _table_of(handle: Handle) -> KeyLockTable:
-    table: KeyLockTable | None = handle.kept.get("key locks")
+    table: KeyLockTable | None = handle.kept.get("key_locks")
     if table is None:
-        table = handle.kept["key locks"] = KeyLockTable(cached_region(handle, _REGION))
+        table = handle.kept["key_locks"] = KeyLockTable(cached_region(handle, _REGION))
     return table
 
 
@@ -191,4 +192,4 @@ class KeyLock(KeyLockCore):
         return KeyLock, (self._region, self._key)
 
 
-inline_methods(KeyLock.acquire, KeyLock.release)
+register_class(KeyLock)

@@ -852,4 +852,4 @@ class DirectRegion(RegionCore, Region):
     __reduce__ = Region.__reduce__  # the native type refuses to be pickled
 
 
-adopt_native_methods(DirectRegion, "get", "put", "add", "delete", "view")
+adopt_native_methods(DirectRegion, "get", "put", "add", "delete", "view", "lock")

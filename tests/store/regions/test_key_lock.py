@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import os
 import pickle
 import select
@@ -93,6 +94,15 @@ def test_holder_cannot_acquire_again_or_release_through_another_handle(region):
             region.lock("a").release()
     with pytest.raises(dsm.UsageError):
         lock.release()
+
+
+def test_main_thread_cannot_acquire_again_in_another_context(region):
+    lock = region.lock(key="key")
+    assert type(lock) is dsm.KeyLock
+    assert contextvars.Context().run(lock.acquire)
+    with pytest.raises(dsm.UsageError, match="already holds"):
+        contextvars.Context().run(region.lock("key").acquire, blocking=False)
+    lock.release()
 
 
 def test_keys_regions_and_values_are_independent(region, shared):

@@ -91,7 +91,7 @@ def test_key_locks_of_a_forgotten_holder_are_removed(cluster):
 
     with open_lock(-1):
         pid = kill_holder(cluster, open_lock, range(NAMES))
-        table = cluster._handle.kept["key locks"]
+        table = cluster._handle.kept["key_locks"]
         eventually(
             lambda: sum(table.holder(name)[2] >> 63 for name in records) == NAMES,
             "all locks have the number of the death",
