@@ -34,19 +34,17 @@ enum { COPY_PART_BYTES = 64 * BLOCK_STRIPES * STRIPE_BYTES };
 #define PRIME64_4 UINT64_C(0x85EBCA77C2B2AE63)
 #define PRIME64_5 UINT64_C(0x27D4EB2F165667C5)
 
-typedef void consume_function(uint64_t sums[8], const unsigned char *bytes, size_t length,
-                              const unsigned char *secret);
+/* A vector load stalls until narrower stores to its bytes, and so all earlier stores, have left the
+ * CPU. The first sums and the secret of seed 0 are therefore read from constants. */
+static const uint64_t FIRST_SUMS[8] = {
+    PRIME32_3, DSM__HASH_PRIME64_1, DSM__HASH_PRIME64_2, DSM__HASH_PRIME64_3,
+    PRIME64_4, PRIME32_2,           PRIME64_5,           PRIME32_1};
 
-/* Mixes one stripe with 64 bytes of the secret. This is the scalar form of the vector loops. */
-static void consume_stripe(uint64_t sums[8], const unsigned char *bytes,
-                           const unsigned char *secret) {
-  for (int i = 0; i < 8; i++) {
-    uint64_t input = dsm__hash_read64(bytes + 8 * i);
-    uint64_t key = input ^ dsm__hash_read64(secret + 8 * i);
-    sums[i ^ 1] += input;
-    sums[i] += (uint32_t)key * (key >> 32);
-  }
-}
+/* Mixes all but the last 1 to 64 bytes into `before`, and stores the result in `sums`. The two may
+ * be the same array. */
+typedef void consume_function(uint64_t sums[8], const uint64_t before[8],
+                              const unsigned char *bytes, size_t length,
+                              const unsigned char *secret);
 
 #if DSM_HASH_WIDTH_BITS > 64
 
@@ -89,8 +87,20 @@ static consume_function *widest_consume(void) {
 #endif
 #else
 
-static void consume_portable(uint64_t sums[8], const unsigned char *bytes, size_t length,
-                             const unsigned char *secret) {
+/* Mixes one stripe with 64 bytes of the secret. This is the scalar form of the vector loops. */
+static void consume_stripe(uint64_t sums[8], const unsigned char *bytes,
+                           const unsigned char *secret) {
+  for (int i = 0; i < 8; i++) {
+    uint64_t input = dsm__hash_read64(bytes + 8 * i);
+    uint64_t key = input ^ dsm__hash_read64(secret + 8 * i);
+    sums[i ^ 1] += input;
+    sums[i] += (uint32_t)key * (key >> 32);
+  }
+}
+
+static void consume_portable(uint64_t sums[8], const uint64_t before[8], const unsigned char *bytes,
+                             size_t length, const unsigned char *secret) {
+  memmove(sums, before, 8 * sizeof *sums);
   for (size_t stripe = 0, stripes = (length - 1) / STRIPE_BYTES; stripe < stripes; stripe++) {
     size_t place = stripe % BLOCK_STRIPES;
     consume_stripe(sums, bytes + stripe * STRIPE_BYTES, secret + place * 8);
@@ -121,25 +131,26 @@ static uint64_t merge_sums(const uint64_t sums[8], const unsigned char *secret, 
 /* Unless `copy` is NULL, the input is copied there, and the copy is hashed. */
 static inline uint64_t hash_striped(const unsigned char *bytes, size_t length, uint64_t seed,
                                     unsigned char *copy) {
-  uint64_t words[24];
-  for (int i = 0; i < 24; i += 2) {
+  uint64_t words[24], sums[8];
+  for (int i = 0; seed && i < 24; i += 2) {
     words[i] = dsm__hash_secret[i] + seed;
     words[i + 1] = dsm__hash_secret[i + 1] - seed;
   }
-  const unsigned char *secret = (const unsigned char *)words;
-  uint64_t sums[8] = {PRIME32_3, DSM__HASH_PRIME64_1, DSM__HASH_PRIME64_2, DSM__HASH_PRIME64_3,
-                      PRIME64_4, PRIME32_2,           PRIME64_5,           PRIME32_1};
+  const unsigned char *secret = (const unsigned char *)(seed ? words : dsm__hash_secret);
+  const uint64_t *before = FIRST_SUMS;
+  consume_function *consume = widest_consume();
   size_t at = 0;
   if (copy) {
-    for (; length - at > COPY_PART_BYTES; at += COPY_PART_BYTES) {
+    for (; length - at > COPY_PART_BYTES; at += COPY_PART_BYTES, before = sums) {
       dsm_copy_out(copy + at, bytes + at, COPY_PART_BYTES);
-      widest_consume()(sums, copy + at, COPY_PART_BYTES + 1, secret); /* it omits the last byte */
+      consume(sums, before, copy + at, COPY_PART_BYTES + 1, secret);
     }
     dsm_copy_out(copy + at, bytes + at, length - at);
     bytes = copy;
   }
-  widest_consume()(sums, bytes + at, length - at, secret);
-  consume_stripe(sums, bytes + length - STRIPE_BYTES, secret + SECRET_BYTES - STRIPE_BYTES - 7);
+  consume(sums, before, bytes + at, length - at, secret);
+  consume(sums, sums, bytes + length - STRIPE_BYTES, STRIPE_BYTES + 1,
+          secret + SECRET_BYTES - STRIPE_BYTES - 7);
   return merge_sums(sums, secret + 11, length * DSM__HASH_PRIME64_1);
 }
 

@@ -11,11 +11,14 @@
  * scrambles the sums after every full block of stripes.
  */
 
-LANES_TARGET static void LANES_FUNCTION(uint64_t sums[8], const unsigned char *bytes, size_t length,
+LANES_TARGET static void LANES_FUNCTION(uint64_t sums[8], const uint64_t before[8],
+                                        const unsigned char *bytes, size_t length,
                                         const unsigned char *secret) {
   LANES sum[STRIPE_BYTES / sizeof(LANES)];
   enum { VECTORS = sizeof sum / sizeof *sum, WIDTH = sizeof *sum };
-  memcpy(sum, sums, sizeof sum);
+#pragma GCC unroll 4
+  for (int i = 0; i < VECTORS; i++)
+    memcpy(&sum[i], (const unsigned char *)before + i * WIDTH, WIDTH);
   for (size_t stripes_left = (length - 1) / STRIPE_BYTES;;) {
     size_t stripes = stripes_left < BLOCK_STRIPES ? stripes_left : BLOCK_STRIPES;
 #pragma GCC unroll 4
@@ -39,7 +42,8 @@ LANES_TARGET static void LANES_FUNCTION(uint64_t sums[8], const unsigned char *b
       sum[i] = LANES_MULTIPLY(key, prime) + (LANES_MULTIPLY(key >> 32, prime) << 32);
     }
   }
-  memcpy(sums, sum, sizeof sum);
+#pragma GCC unroll 4
+  for (int i = 0; i < VECTORS; i++) memcpy((unsigned char *)sums + i * WIDTH, &sum[i], WIDTH);
 }
 
 #undef LANES
