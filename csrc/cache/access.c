@@ -2,10 +2,7 @@
 #include "access.h"
 
 #include "../base/crash.h"
-#include "../object/fast_read.h"
 
-#define INTENT_LINES 4u /* lines that an insertion or a deletion fills */
-#define FETCHED_OBJECT_LINES 8u
 #define HOLDER_TICKS 8u /* between two checks of whether an entry's holders are alive */
 
 dsm_status dsm_access_begin_stripe(dsm_cache_access *self, dsm_call *call, dsm_cache *cache,
@@ -113,57 +110,4 @@ void dsm_access_schedule(const dsm_cache_access *self, uint32_t ticket,
   uint32_t tick = due_tick(self->cache, trailer);
   dsm_store_relaxed_u32(&dsm_ticket(space, self->cache, ticket)->due, tick);
   dsm_cache_note_due(space, self->cache, tick);
-}
-
-void dsm_access_fetch_heads(const dsm_space *space, const dsm_cache *cache, uint64_t hash) {
-  uint32_t stripe = dsm_key_stripe(space, hash);
-  dsm_route route;
-  dsm_fetch_for_write(dsm_space_lock(space, stripe));
-  if (!dsm_route_unseal(space, dsm_load_relaxed_u64(dsm_space_route(space, stripe)), stripe,
-                        &route))
-    return;
-  for (uint32_t i = 0; i < route.count; i++) {
-    const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, route.nodes[i], stripe);
-    if (i >= cache->replicas) {
-      __builtin_prefetch(copy); /* only its generation is read */
-      continue;
-    }
-    dsm_fetch_for_write(copy);
-    dsm_fetch_for_write(&copy->used);
-  }
-  for (unsigned line = 0; line < INTENT_LINES; line++)
-    dsm_fetch_for_write((const uint8_t *)dsm_space_intent(space, stripe) + line * DSM_LINE_BYTES);
-}
-
-void dsm_access_fetch_object(const dsm_space *space, const dsm_cache *cache, uint64_t hash,
-                             uint64_t bytes, bool exists) {
-  dsm_fast_read read;
-  dsm_key key = {.hash = hash};
-  dsm_fast_read_head(space, &key, &read);
-  dsm_fast_read_table(space, &key, &read);
-  if (read.node < 0) return;
-  const uint8_t *base = space->nodes[read.node].base;
-  dsm_fetch_for_write(dsm_space_region_count(space, cache->region, read.stripe));
-  if (!exists) {
-    /* Slots on the probe path are verified against their objects, and the put needs a slab. */
-    uint32_t at = dsm_slot_home(hash, read.table.capacity);
-    for (unsigned step = 0; step < FETCHED_OBJECT_LINES; step++) {
-      uint64_t slot = dsm_load_relaxed_u64(&read.table.slots[at]);
-      if (slot == DSM_SLOT_EMPTY) break;
-      if (slot != DSM_SLOT_TOMBSTONE) __builtin_prefetch(base + dsm_slot_offset(slot));
-      if (++at == read.table.capacity) at = 0;
-    }
-    for (unsigned fit = 0; fit < DSM_FIT_COUNT; fit++) {
-      uint64_t page = dsm_load_relaxed_u64(&read.copy->partial[fit]) & DSM_SEAL_VALUE_MASK;
-      if (page && page < space->layout.page_count)
-        dsm_fetch_for_write(base + page * DSM_ARENA_PAGE_BYTES);
-    }
-    return;
-  }
-  dsm_fast_read_slot(space, &key, &read);
-  if (read.node < 0) return;
-  dsm_fetch_for_write(base + (read.offset & ~(uint64_t)(DSM_ARENA_PAGE_BYTES - 1)));
-  for (uint64_t at = 0; at < bytes && at < FETCHED_OBJECT_LINES * DSM_LINE_BYTES;
-       at += DSM_LINE_BYTES)
-    __builtin_prefetch(base + read.offset + at);
 }

@@ -41,12 +41,6 @@ dsm_placement dsm_access_placement(const dsm_cache_access *self, const dsm_trail
 void dsm_access_schedule(const dsm_cache_access *self, uint32_t ticket,
                          const dsm_trailer_shm *trailer);
 
-/* Prefetch hints for a change of the key with this hash, in the order in which their lines
- * depend on each other (stripe/prefetch.h). `bytes` is about the size of an object that exists. */
-void dsm_access_fetch_heads(const dsm_space *space, const dsm_cache *cache, uint64_t hash);
-void dsm_access_fetch_object(const dsm_space *space, const dsm_cache *cache, uint64_t hash,
-                             uint64_t bytes, bool exists);
-
 static inline int64_t dsm_cache_now(const dsm_cache *cache) {
   return (int64_t)dsm_os_monotonic_ns() - cache->shift;
 }

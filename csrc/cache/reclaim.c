@@ -3,6 +3,7 @@
 
 #include "../base/crash.h"
 #include "access.h"
+#include "prefetch.h"
 
 #define BUSY_MAX 4u                 /* victims with a busy stripe to skip before waiting for one */
 #define EVICTIONS_UNWAITED 256u     /* limit for a call that must not wait */
@@ -80,7 +81,7 @@ static dsm_status visit_ticket(dsm_call *call, dsm_cache *cache, visit *self) {
   dsm_status status;
   self->outcome = GONE;
   if (!self->hash) return DSM_OK;
-  dsm_access_fetch_heads(call->space, cache, self->hash);
+  dsm_cache_fetch_heads(call->space, cache, self->hash);
   DSM_TRY(dsm_access_begin(&access, call, cache, self->hash));
   do status = visit_locked(&access, self);
   while (DSM_UNLIKELY(status == DSM_CORRUPT) && dsm_access_repair(&access));
@@ -98,11 +99,7 @@ static dsm_status evict_one(dsm_call *call, dsm_cache *cache, uint64_t needed, u
     if (victim->fits) return DSM_OK;
     if (!victim->ticket) return DSM_NOT_FOUND;
     DSM_CRASH_POINT("cache.chosen");
-    uint64_t next = dsm_tickets_next_victim(call->space, cache);
-    if (next) {
-      dsm_access_fetch_heads(call->space, cache, next);
-      dsm_fetch_for_write(dsm_ghost_word(call->space, cache, next));
-    }
+    if (victim->starts_batch) dsm_cache_fetch_victims(call->space, cache);
     dsm_call own = dsm_call_make(call->space, busy < BUSY_MAX ? 0 : call->wait_ms);
     visit target = {.ticket = victim->ticket,
                     .hash = victim->hash,

@@ -572,9 +572,12 @@ static uint32_t peek_batch(const dsm_space *space, dsm_cache *cache, uint32_t le
   return unchanged ? (uint32_t)(hint >> 32) : 0;
 }
 
-uint64_t dsm_tickets_next_victim(const dsm_space *space, dsm_cache *cache) {
-  uint64_t hash;
-  return peek_batch(space, cache, dsm_load_relaxed_u32(&cache->batch_left), &hash) ? hash : 0;
+uint32_t dsm_tickets_list_victims(const dsm_space *space, dsm_cache *cache,
+                                  uint64_t hashes[DSM_VICTIM_BATCH]) {
+  uint32_t count = 0;
+  for (uint32_t left = dsm_load_relaxed_u32(&cache->batch_left); left; left--)
+    count += peek_batch(space, cache, left, &hashes[count]) != 0;
+  return count;
 }
 
 /* Takes a victim of the batch without the lock, so everything that it reads is a hint. */
@@ -617,6 +620,7 @@ dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed,
       out->ticket =
           choose(&self, refusals, dsm_load_relaxed_u32(&cache->inserts) != 0, &out->from_small);
       if (out->ticket) out->hash = dsm_ticket_hash(at(&self, out->ticket));
+      out->starts_batch = out->from_small && !refusals;
     }
     unlock(&self, DSM_OK);
   }

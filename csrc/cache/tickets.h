@@ -277,8 +277,9 @@ typedef struct dsm_victim {
   uint32_t ticket; /* 0: there is none */
   uint64_t hash;
   bool from_small;
-  bool fits;     /* no victim is needed */
-  bool suffices; /* evicting this victim frees enough space */
+  bool starts_batch; /* the next victims were chosen with it */
+  bool fits;         /* no victim is needed */
+  bool suffices;     /* evicting this victim frees enough space */
 } dsm_victim;
 
 #define DSM_ANY_VICTIM UINT64_MAX
@@ -287,8 +288,10 @@ typedef struct dsm_victim {
  * `refusals` counts the victims in a row that could not be evicted, and varies the queue. */
 dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed, uint32_t refusals,
                               uint32_t *spare, dsm_victim *out);
-/* The key hash of the victim that this process will probably evict next, or 0. */
-uint64_t dsm_tickets_next_victim(const dsm_space *space, dsm_cache *cache);
+/* Lists the key hashes of the victims that this process will probably evict next. Returns their
+ * number. */
+uint32_t dsm_tickets_list_victims(const dsm_space *space, dsm_cache *cache,
+                                  uint64_t hashes[DSM_VICTIM_BATCH]);
 /* Records that a key was evicted from SMALL or MAIN. If it returns soon, it enters MAIN. */
 void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash, bool from_small);
 

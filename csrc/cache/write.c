@@ -7,6 +7,7 @@
 #include "access.h"
 #include "headroom.h"
 #include "make_space.h"
+#include "prefetch.h"
 #include "quota.h"
 #include "reclaim.h"
 
@@ -19,7 +20,6 @@ typedef struct writer {
   dsm_cache_request *request;
   uint32_t spare;  /* a ticket to reuse or free */
   uint64_t needed; /* after DSM_RETRY: the weight to free */
-  uint64_t bytes;  /* size of the value to store */
   bool overdraw, inserted;
 } writer;
 
@@ -127,7 +127,6 @@ static dsm_status store(writer *self, draft *next) {
   uint64_t bytes_before = dsm_size_unpack(&dsm_ticket(space, cache, claim.ticket)->bytes);
   if (claim.ticket && claim.bytes < bytes_before) claim.bytes = bytes_before;
   bool raises = claims_more(space, cache, &claim);
-  self->bytes = next->length;
   if (raises) {
     claim.spare = self->spare;
     claim.overdraw = self->overdraw;
@@ -347,11 +346,15 @@ static uint64_t guess_needed(const dsm_space *space, const dsm_cache *cache, con
   return dsm_cache_weight(space, cache) + weight > bound.limit ? weight : 0;
 }
 
+static uint64_t object_bytes(const dsm_key *key, const dsm_cache_request *request) {
+  return sizeof(dsm_object_shm) + key->length + request->length + sizeof(dsm_trailer_shm);
+}
+
 /* Keeps the store's headroom before a value is stored (headroom.h). */
 static dsm_status admit(writer *self, dsm_call *call, dsm_cache *cache, const dsm_key *key) {
   const dsm_space *space = call->space;
   const dsm_cache_request *request = self->request;
-  uint64_t bytes = sizeof(dsm_object_shm) + key->length + request->length + sizeof(dsm_trailer_shm);
+  uint64_t bytes = object_bytes(key, request);
   if (DSM_UNLIKELY(dsm_cache_paused(space, cache)) && request->optional)
     DSM_TRY(dsm_cache_await_resumption(call, cache));
   if (DSM_LIKELY(!dsm_cache_spend(cache, bytes)) || !dsm_cache_yields(space, cache)) return DSM_OK;
@@ -367,22 +370,19 @@ dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
                            dsm_cache_request *request) {
   writer self;
   dsm_status status = DSM_OK;
-  dsm_access_fetch_heads(call->space, cache, key->hash);
+  if (!request->prefetched) dsm_cache_fetch_heads(call->space, cache, key->hash);
   self.request = request;
-  self.spare = self.bytes = request->backlog_ms = 0;
+  self.spare = request->backlog_ms = 0;
   self.overdraw = self.inserted = false;
   self.needed = guess_needed(call->space, cache, key, request);
-  bool evicts = self.needed;
-  if (evicts) {
-    __builtin_prefetch(dsm_ghost_word(call->space, cache, key->hash));
-    dsm_access_fetch_object(call->space, cache, key->hash, self.bytes, request->fills);
-  }
+  if (self.needed) dsm_cache_fetch_probe(call->space, cache, key->hash, object_bytes(key, request));
   if (stores_value(request)) DSM_TRY(admit(&self, call, cache, key));
   for (unsigned failures = 0; status == DSM_OK;) {
     if (self.needed) {
       status = dsm_cache_evict_for(call, cache, self.needed, key->hash, &self.spare);
       self.overdraw = status == DSM_NOT_FOUND;
       if (status != DSM_OK && !self.overdraw) break;
+      dsm_cache_fetch_extent(call->space, key->hash, object_bytes(key, request));
     }
     self.needed = 0;
     status = attempt(&self, call, cache, key);
@@ -396,8 +396,6 @@ dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
     }
   }
   if (self.spare) dsm_ticket_free(call->space, cache, self.spare);
-  uint64_t next = evicts ? dsm_tickets_next_victim(call->space, cache) : 0;
-  if (next) dsm_access_fetch_object(call->space, cache, next, self.bytes + DSM_LINE_BYTES, true);
   if (self.inserted) {
     uint32_t inserts = dsm_load_relaxed_u32(&cache->inserts);
     dsm_store_relaxed_u32(&cache->inserts, inserts + 1);

@@ -40,6 +40,7 @@ typedef struct dsm_cache_request {
   int64_t now;         /* on the cache clock, for operations that check expiry */
   bool unexpired;      /* an expired value matches no `if_version` */
   bool fills;          /* hint: the put replaces a placeholder, so it will need space */
+  bool prefetched;     /* hint: the caller has called dsm_cache_fetch_heads */
   bool optional;       /* the caller can do without storing the value, so little is evicted */
   bool exceeds_quota;  /* out: the value was not stored for that reason (quota.h) */
   uint64_t version;    /* out: the new or conflicting version; 0: the value exceeds the bound */

@@ -73,6 +73,20 @@ void dsm_ahead_slabs(dsm_ahead *ahead, const dsm_space *space, uint64_t bytes) {
   }
 }
 
+void dsm_fetch_free_extent(const dsm_space *space, unsigned node, uint32_t stripe, uint64_t bytes) {
+  uint64_t page = bytes <= DSM_SLAB_BYTES_MAX ? guess_slab(space, node, stripe, bytes) : 0;
+  if (!page) return;
+  const uint8_t *base = space->nodes[node].base;
+  const dsm_slab_shm *header = (const void *)(base + page * DSM_ARENA_PAGE_BYTES);
+  uint64_t shape = dsm_load_relaxed_u64(&header->shape) & DSM_SEAL_VALUE_MASK;
+  unsigned unit = (unsigned)(shape >> 32) * DSM_ALLOC_UNIT_BYTES;
+  if (!unit) return;
+  dsm_slab slab = dsm_slab_make(page, DSM_SLAB_PAGES_MAX, unit, dsm_slab_is_wide(bytes));
+  slab.bits = dsm_load_relaxed_u64(&header->bits);
+  uint64_t offset = dsm_slab_allocate(&slab, bytes);
+  if (offset) dsm_fetch_range(base + offset, bytes);
+}
+
 /* The first slab of a list, or NULL; unverified. */
 static inline const dsm_slab_shm *guess_first(const dsm_space *space, unsigned node,
                                               uint32_t stripe, unsigned fit) {
@@ -82,10 +96,13 @@ static inline const dsm_slab_shm *guess_first(const dsm_space *space, unsigned n
   return (const void *)(space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES);
 }
 
-void dsm_fetch_lists(const dsm_space *space, unsigned node, uint32_t stripe) {
-  for (unsigned fit = 0; fit < DSM_FIT_WIDE; fit++) {
-    const dsm_slab_shm *first = guess_first(space, node, stripe, fit);
-    if (first) dsm_fetch_for_write(first);
+void dsm_fetch_lists(const dsm_space *space, unsigned node, uint32_t stripe, bool wide) {
+  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
+  for (unsigned fit = dsm_fit_first(wide); fit < dsm_fit_end(wide); fit++) {
+    uint64_t page = dsm_load_relaxed_u64(&copy->partial[fit]) & DSM_SEAL_VALUE_MASK;
+    /* A branch on an empty list would be mispredicted, so that list fetches the copy again. */
+    const void *first = space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES;
+    dsm_fetch_for_write(page ? first : copy);
   }
 }
 
@@ -130,7 +147,7 @@ void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, uint16_t 
     const uint8_t *base = space->nodes[ahead->nodes[i]].base;
     if (ahead->slabs[i] & DSM_AHEAD_PRESENT) {
       if (!fetch_extent(slab_of_present(ahead, space, i), ahead->bytes))
-        dsm_fetch_lists(space, ahead->nodes[i], ahead->stripe);
+        dsm_fetch_lists(space, ahead->nodes[i], ahead->stripe, false);
       continue;
     }
     const dsm_slab_shm *slab = (const void *)(base + ahead->slabs[i] * DSM_ARENA_PAGE_BYTES);
@@ -142,6 +159,6 @@ void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, uint16_t 
     dsm_fetch_for_write(dsm_space_region_count(space, region, ahead->stripe));
     if (end + 2 * ahead->bytes <= DSM_ARENA_PAGE_BYTES) continue;
     /* The slab is about to join the nearly full ones, whose list has not been used for a while. */
-    dsm_fetch_lists(space, ahead->nodes[i], ahead->stripe);
+    dsm_fetch_lists(space, ahead->nodes[i], ahead->stripe, false);
   }
 }

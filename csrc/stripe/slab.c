@@ -245,7 +245,7 @@ void dsm_slab_update(dsm_log *log, unsigned node, uint32_t stripe, const dsm_sla
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
   if (slab->fit != DSM_FIT_NONE) list_remove(log, node, copy, slab->fit, slab->page);
   if (wanted != DSM_FIT_NONE) list_push(log, node, copy, wanted, slab->page);
-  dsm_log_set(log, node + 1, &header->shape, shape_word(log, node, stripe, slab, wanted));
+  dsm_log_once(log, node + 1, &header->shape, shape_word(log, node, stripe, slab, wanted));
 }
 
 static unsigned choose_list(const dsm_log *log, const dsm_slab *slab) {

@@ -3,8 +3,6 @@
 
 #include "fetch.h"
 
-#define PREFETCH_BYTES_MAX 1024u
-
 void dsm_slab_overwrite_find(dsm_log *log, unsigned node, uint32_t stripe, uint64_t old_offset,
                              uint64_t old_bytes, uint64_t bytes, dsm_slab_overwrite *out) {
   const dsm_space *space = log->call->space;
@@ -20,14 +18,11 @@ void dsm_slab_overwrite_find(dsm_log *log, unsigned node, uint32_t stripe, uint6
   }
   out->offset = dsm_slab_allocate(slab, bytes);
   if (out->offset == 0) {
-    if (!slab->wide) dsm_fetch_lists(space, node, stripe);
+    if (!slab->wide) dsm_fetch_lists(space, node, stripe, false);
     return;
   }
   /* These lines are written soon, and the store that unlocks the stripe waits for them. */
-  const uint8_t *extent = space->nodes[node].base + out->offset;
-  for (uint64_t line = 0; line < bytes && line < PREFETCH_BYTES_MAX; line += DSM_LINE_BYTES)
-    dsm_fetch_for_write(extent + line);
-  dsm_fetch_for_write(extent + bytes - 1);
+  dsm_fetch_range(space->nodes[node].base + out->offset, bytes);
   slab->bits &= ~old;
 }
 

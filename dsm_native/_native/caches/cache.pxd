@@ -83,6 +83,10 @@ cdef extern from "cache/tickets.h" nogil:
     void *dsm_space_participant(const dsm_space *space, uint32_t index) noexcept
 
 
+cdef extern from "cache/prefetch.h" nogil:
+    void dsm_cache_fetch_heads(const dsm_space *space, const dsm_cache *cache,
+                               uint64_t hash) noexcept
+
 cdef extern from "cache/quota.h" nogil:
     dsm_status dsm_quota_trim(dsm_call *call, dsm_cache *cache) noexcept
 
@@ -121,7 +125,7 @@ cdef extern from "cache/write.h" nogil:
         int64_t delta
         int64_t now
         cbool unexpired
-        cbool fills, optional, exceeds_quota
+        cbool fills, prefetched, optional, exceeds_quota
         uint64_t version
         int64_t counter
         uint32_t backlog_ms

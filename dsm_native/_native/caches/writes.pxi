@@ -82,7 +82,8 @@ cdef class CacheWriter(CacheReader):
         cdef Encoded plain
         cdef int status
         _keep = self.encode(key, scratch, &encoded, False)
-        request.parts = parts
+        dsm_cache_fetch_heads(self.handle.space, &self.cache, encoded.hash)
+        request.parts, request.prefetched = parts, True
         if value is MISSING:
             request.trailer.flags |= DSM_ENTRY_ABSENT
         else:
