@@ -30,8 +30,6 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
     __path__[0] = find_built_package(__path__[0])
     del find_built_package
 
-from typing import TYPE_CHECKING, Any
-
 from dsm_native._base import fork_imports as _fork_imports  # noqa: F401 - a fork handler
 from dsm_native._native import hooks as _hooks
 from dsm_native._native import upstream as _upstream
@@ -76,7 +74,11 @@ from dsm_native.exceptions import (
 from dsm_native.exceptions import ClockOffsetError as ClockOffsetError
 from dsm_native.exceptions import ClockOverflowError as ClockOverflowError
 
+# `typing` is slow to import, so the modules that a plain `mp.Pool` needs all define this name.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from dsm_native import exceptions as exceptions
     from dsm_native import mp as mp
     from dsm_native import scale as scale

@@ -7,7 +7,10 @@ file handles them unchanged.
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Any
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
 class DSMError(Exception):

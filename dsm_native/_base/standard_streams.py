@@ -8,7 +8,10 @@ import sys
 from _thread import get_ident
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 _resetting: set[int] = set()  # the threads within `resetting_forked_buffers`
 

@@ -15,10 +15,13 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
 
 from dsm_native._native import forks, upstream
 from dsm_native._native import steady_time as time
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 _START_TIMEOUT_S = 10.0  # a thread that has no memory for its first frame never reports
 _JOIN_SLICE_S = 0.02

@@ -14,15 +14,18 @@ import sys
 from _pickle import PickleBuffer
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from typing import Any
 from weakref import WeakValueDictionary, finalize
 
 from dsm_native._native.values.view import PinnedBuffer, PrivateBuffer, offset_of, private
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
 COPIED_BYTES_MAX = 32768  # a smaller tensor or frame is copied faster than it is shared
 SLACK_BYTES = 4096  # unused bytes that are not worth compacting an Arrow array
 
-Reducers = dict[type, Callable[[Any], Any]]
+Reducers = dict[type, Callable[["Any"], "Any"]]
 
 
 def reducers(stored: bool) -> Reducers:

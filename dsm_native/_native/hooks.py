@@ -7,23 +7,26 @@ process imports only the modules that it needs.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal, TypeAlias
 
-Hook: TypeAlias = Literal[
-    "attach",  # dsm_native.attach
-    "open",  # dsm_native.open
-    "publish_main_names",  # publishes definitions of `__main__` to the nodes
-    "frozen_images",  # the module that stores the bytes of frozen containers
-    "frozen_pickles",  # the module that loads the pickles of frozen files
-    "sessions",  # the module that registers the handovers of locks and queues
-    "key locks",  # the module that defines `KeyLock`
-    "message_class",  # the type of the messages that a user's protocol receives
-    "ensure_guard",  # starts the process that ends an abandoned cluster
-    "start_standby",  # starts the process that saves a write-back cache after a kill
-    "saved caches",  # the module that describes caches for a checkpoint
-    "sent tensors",  # reduces a tensor within an item of a queue or the result of a pool
-    "saved tasks",  # the module that carries detached tasks through a restart
-]
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any, Literal, TypeAlias
+
+    Hook: TypeAlias = Literal[
+        "attach",  # dsm_native.attach
+        "open",  # dsm_native.open
+        "publish_main_names",  # publishes definitions of `__main__` to the nodes
+        "frozen_images",  # the module that stores the bytes of frozen containers
+        "frozen_pickles",  # the module that loads the pickles of frozen files
+        "sessions",  # the module that registers the handovers of locks and queues
+        "key locks",  # the module that defines `KeyLock`
+        "message_class",  # the type of the messages that a user's protocol receives
+        "ensure_guard",  # starts the process that ends an abandoned cluster
+        "start_standby",  # starts the process that saves a write-back cache after a kill
+        "saved caches",  # the module that describes caches for a checkpoint
+        "sent tensors",  # reduces a tensor within an item of a queue or the result of a pool
+        "saved tasks",  # the module that carries detached tasks through a restart
+    ]
 
 _loaders: dict[Hook, Callable[[], Any]] = {}
 _loaded: dict[Hook, Any] = {}

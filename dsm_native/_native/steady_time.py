@@ -7,8 +7,8 @@ to such a function, so these come from a private instance of the built-in module
 
 import time as _public
 from importlib.machinery import BuiltinImporter
-from typing import TYPE_CHECKING
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     import time as _private
 else:

@@ -30,12 +30,13 @@ import os
 import sys
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn
 
 from dsm_native._native.lifetime import proc
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import FrameType
+    from typing import Any, NoReturn
 
 SYMBOLS = {
     "atexit:_run_exitfuncs": "A worker runs exit handlers last.",

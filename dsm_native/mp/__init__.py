@@ -14,11 +14,11 @@ import importlib
 import multiprocessing
 import sys
 from multiprocessing import *  # noqa: F403
-from typing import TYPE_CHECKING, Any
 
 from dsm_native.mp._standard_modules import forward_submodules
 from dsm_native.mp.context import ModuleContext
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from multiprocessing import connection as connection
     from multiprocessing import dummy as dummy
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from multiprocessing import spawn as spawn
     from multiprocessing import synchronize as synchronize
     from multiprocessing import util as util
+    from typing import Any
 
     from dsm_native.mp import context as context
     from dsm_native.mp import pool as pool

@@ -10,7 +10,10 @@ import sys
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import Any
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 ITEMS_MAX = 8  # of the arguments, and of each container
 CHARACTERS_MAX = 120  # of a string

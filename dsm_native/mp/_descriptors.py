@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 from multiprocessing import context, reduction
-from typing import Any
 
 from dsm_native._base.standard_streams import move_above_streams
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
 class Descriptor:

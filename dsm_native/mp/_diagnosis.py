@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dsm_native.mp._supervisor import Supervisor
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from dsm_native.mp._report import PoolReport
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 from types import BuiltinFunctionType, FunctionType
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import importing
 from dsm_native._native.mp.call_queue import Sighting, find_repeated, list_unchecked
@@ -20,7 +19,10 @@ from dsm_native._native.values.messages import is_customized
 from dsm_native.exceptions import UsageError
 from dsm_native.mp._script import WorkerScript
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from dsm_native.mp._by_value import Bindings
     from dsm_native.mp._pieces import PieceStore
     from dsm_native.mp._reducers import Reducer

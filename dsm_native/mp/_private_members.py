@@ -5,7 +5,9 @@ Descriptors do this because a `__getattr__` would slow down the access to every 
 
 from __future__ import annotations
 
-from typing import Any
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
 class _AbsentMember:

@@ -12,9 +12,12 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, lru_cache
 from types import CodeType, FunctionType, MethodType
-from typing import Any
 
 from dsm_native._native.mp.call_queue import is_definition, list_changed, list_definitions
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 MAIN = ("__main__", "__mp_main__")
 CachedFunction: type = type(cache(int))

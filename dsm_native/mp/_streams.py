@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from multiprocessing import pool
-from typing import Any
 
 from dsm_native._native.mp.call_queue import StreamJob
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
 class StreamIterator(pool.IMapIterator):  # type: ignore[type-arg]

@@ -15,7 +15,6 @@ import signal
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.standard_streams import resetting_forked_buffers
 from dsm_native._base.threads import green, importing
@@ -30,7 +29,10 @@ from dsm_native.mp._sleep_clock import SleepClock
 from dsm_native.mp._stacks import collect_stacks
 from dsm_native.mp._worker import Program
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from dsm_native._base.workers.restart import Restarts
     from dsm_native.mp._report import PoolReport
 

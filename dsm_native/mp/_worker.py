@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
-from typing import Any
 
 from dsm_native._base.workers.worker_defaults import (
     NO_DEFAULTS,
@@ -24,6 +23,10 @@ from dsm_native._native.values.generators import generator_reducers, reduce_glob
 from dsm_native.mp._descriptors import Descriptor
 from dsm_native.mp._errors import PoolErrors
 from dsm_native.mp._worker_threads import WorkerThreads
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
 class Program:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Any
 
 from dsm_native._base.workers import native_threads, openmp_binding, thread_limits
 from dsm_native._native.mp.spool import reuse_heap_blocks
 from dsm_native.exceptions import UsageError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 # Numeric tasks otherwise spend about a tenth of their time on page faults in temporary arrays.
 TEMPORARY_BYTES = 16 << 20

@@ -8,9 +8,11 @@ from __future__ import annotations
 import multiprocessing
 from collections.abc import Callable, Iterable
 from multiprocessing import context as standard
-from typing import TYPE_CHECKING, Any
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from dsm_native._native.parsing import Count, Duration, Size
     from dsm_native.mp import _executor as executor
     from dsm_native.mp import _manager as manager

@@ -11,7 +11,6 @@ from multiprocessing import pool as standard
 from multiprocessing import util
 from multiprocessing.context import BaseContext
 from multiprocessing.pool import ThreadPool as ThreadPool
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._native.mp.call_queue import (
@@ -34,12 +33,13 @@ from dsm_native.mp._supervisor import Supervisor
 from dsm_native.mp._worker import Program
 from dsm_native.mp._worker_threads import WorkerThreads
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from multiprocessing.pool import ApplyResult as ApplyResult
     from multiprocessing.pool import AsyncResult as AsyncResult
     from multiprocessing.pool import IMapIterator as IMapIterator
     from multiprocessing.pool import MapResult as MapResult
-    from typing import Literal, TypeVar, overload
+    from typing import Any, Literal, TypeVar, overload
 
     from dsm_native._native.parsing import Count, Duration, Size
 
@@ -54,11 +54,11 @@ STANDARD_CHUNKS, SMALL_CHUNKS = 4, 64  # of a map without `chunksize`, for each 
 EXIT_PRIORITY = 15  # that of the standard pool, which ends before queues and managers
 
 
-class _ApplyResult(CallJob, standard.ApplyResult[Any]):
+class _ApplyResult(CallJob, standard.ApplyResult["Any"]):
     pass
 
 
-class _MapResult(MapJob, standard.MapResult[Any]):
+class _MapResult(MapJob, standard.MapResult["Any"]):
     pass
 
 

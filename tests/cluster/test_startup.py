@@ -116,3 +116,19 @@ def test_first_node_wakes_a_process_that_has_no_channel_yet(name):
         before = wakeup.changes()
         request_nodes(cluster._handle)
         eventually(lambda: wakeup.changes() != before, "the node has reported its start")
+
+
+def test_plain_pool_imports_no_slow_module_beyond_those_of_the_standard_pool():
+    script = """
+import multiprocessing.pool, sys
+before = set(sys.modules)
+import dsm_native.mp as mp
+def square(number): return number * number
+with mp.get_context("fork").Pool(1) as pool:
+    assert pool.map(square, [2, 3]) == [4, 9]
+print(*set(sys.modules) - before)
+"""
+    imported = set(run_python(script).split())
+    assert "dsm_native.mp.pool" in imported
+    # Its modules define `TYPE_CHECKING = False`, and import `typing` only under that.
+    assert not imported & {*SLOW_IMPORTS, "typing"}

@@ -5,9 +5,11 @@ The errors are those of the standard library, or their subclasses with the same 
 
 from __future__ import annotations
 
-from typing import Any
-
 from dsm_native.exceptions import ArgumentTypeError, UsageError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 COUNT_MAX = 1 << 30  # a larger chunk or buffer holds every input as well
 

@@ -14,11 +14,14 @@ import os
 import sys
 import threading
 from _io import open  # noqa: A004 - tests replace the built-in name
-from typing import Any
 
 from dsm_native._base.threads import importing
 from dsm_native._base.workers.thread_limits import NUMBA
 from dsm_native._native.lifetime.proc import Stat, list_mappings, list_numbers
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 _OMP_PAUSE_SOFT = 1
 _FILE_PARTS = ("blas", "libblis", "mkl_rt", "libgomp", "libiomp", "libomp")

@@ -7,9 +7,12 @@ child inherits that affinity, and every worker that loads OpenMP chooses the sam
 from __future__ import annotations
 
 import os
-from typing import Any
 
 from dsm_native._native.lifetime.proc import list_mappings
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY")
 UNBOUND = {"OMP_PROC_BIND": "false"}  # it outranks the other two

@@ -16,9 +16,12 @@ from _blake2 import blake2b
 from collections.abc import Callable, Container
 from importlib import import_module
 from posix import urandom
-from typing import Any
 
 from dsm_native._native import upstream
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 RANDOM, NUMPY, TORCH = LIBRARIES = "random", "numpy.random", "torch"
 _TORCH_MARK = 1 << 62  # in the seed that PyTorch stores beside its state

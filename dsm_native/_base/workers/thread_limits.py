@@ -11,9 +11,12 @@ from __future__ import annotations
 import os
 import sys
 from _io import open  # noqa: A004 - tests replace the built-in name
-from typing import Any
 
 from dsm_native._base.cgroups import processors
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 THREADS_MAX = 4096  # of a numeric library in one worker
 # The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.

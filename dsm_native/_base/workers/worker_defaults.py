@@ -11,19 +11,21 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import importing
 from dsm_native._base.workers import random_generators, thread_limits
 from dsm_native._base.workers.random_generators import Marks, Seeds
 from dsm_native._native import upstream
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from dsm_native._base.workers.log_channel import LogServer
 
 PROGRAMS_MAX = 8  # for which a host's worker collects log records
 
-Logs = tuple[str, Any]  # the address and the settings of worker_logs.py
+Logs = tuple[str, "Any"]  # the address and the settings of worker_logs.py
 Origin = tuple[Logs, str]  # with the application of etcd that a host's program has open, or ""
 Description = tuple[Seeds, Logs, str]
 NO_LOGS: Logs = "", None

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from typing import Any
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 MARKERS = (b"__randomstate_ctor", b"\x8c\x06Random")  # in a plain pickle, unless PyTorch is in use
 

@@ -6,9 +6,12 @@ That is a large part of the time for a small frame or series. The result is the 
 from __future__ import annotations
 
 import sys
-from typing import Any
 
 from dsm_native._native import upstream
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
 def index_reducers() -> dict[type, Any]:

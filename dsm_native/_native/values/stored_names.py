@@ -13,7 +13,10 @@ import io
 from collections.abc import Callable
 from importlib import import_module
 from types import ModuleType
-from typing import Any
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 PACKAGE = "dsm_native"
 # The modules and folders that have moved, and today's. Both are relative to the package.
