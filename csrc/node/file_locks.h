@@ -1,6 +1,6 @@
 /* The numbers of the control segment's file locks. The kernel releases a lock with its holder.
  *
- * nodes/guard.py repeats those that it uses, because it runs without the package. The
+ * lifetime/header.py repeats those that the guard uses, because it runs without the core. The
  * locks of units (dsm_native/_base/lifetime/unit.py) have much higher numbers.
  */
 #ifndef DSM_NODE_FILE_LOCKS_H
@@ -18,7 +18,7 @@ enum {
   DSM_FILE_LOCK_GUARDED,        /* shared by all guards */
   DSM_FILE_LOCK_FORKING = 1024, /* plus a slot: held until a child has taken it (fork_pins.h) */
 };
-_Static_assert(DSM_FILE_LOCK_IN_CHARGE == 64 && DSM_FILE_LOCK_GUARDED == 67, "update guard.py");
+_Static_assert(DSM_FILE_LOCK_IN_CHARGE == 64 && DSM_FILE_LOCK_GUARDED == 67, "update header.py");
 
 /* For a process that leaves. If several do so at once, the last one to unlock gets the lock. */
 static inline bool dsm_file_lock_as_last(const dsm_os_segment *control) {
