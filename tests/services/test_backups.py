@@ -243,7 +243,8 @@ def test_backup_wins_over_a_save_that_recreated_the_missing_directory(service, n
 
 def test_backup_is_restored_although_an_idle_node_is_left(backed_up, name):
     with backed_up.open() as cluster:
-        assert cluster.submit(abs, -1).result() == 1
+        for node in range(cluster.node_count):  # one that is still starting may hold a lock
+            assert cluster.submit(abs, -1, node=node).result() == 1
         stop(*node_pids(name))  # so that they cannot leave
     backed_up.put_backup_in_place()
     nodes = node_pids(name)
