@@ -235,7 +235,7 @@ ROWS = (
     Row(share, "`dsm.share` of 512 MB, and freeing it", "`SharedMemory`", 0.3, 0.15),
     Row(get, "`get` of 256 MB", "`ndarray.copy`", 1.3, 1.05),
     Row(view, "A new process sums a view of 512 MB", "An inherited array", 1.3, 1.05),
-    Row(restore, "Restore 512 MB", "`pickle.load`", 2, 1),
+    Row(restore, "Restore 512 MB", "`pickle.load`", 1.2, 0.5),
     Row(frames, "A full-HD frame through a queue", "A ring of `SharedMemory`", 2, 1.2),
     Row(
         unreplicated_frames,

@@ -330,7 +330,7 @@ TARGETS = (
     ),
     Target("memoize_django", "Django Redis backend hit / dsm_native", 20.0, None, at_least=True),
     Target("cache_bounded", "bounded cache with a TTL, Zipf keys / warp_cache, shared", 1.0, 0.5),
-    Target("cache_evict", "cache put of a record that evicts / warp_cache, shared", 2.0, 1.0),
+    Target("cache_evict", "cache put of a record that evicts / warp_cache, shared", 1.4, 1.0),
     Target("cache_full_store", "cache put that evicts in a full store / at the bound", 2.0, None),
     Target("cache_scaling", "2 processes that both evict / 1 process", 1.3, None, at_least=True),
     Target("memoize_miss", "bounded memoize miss / cachetools TTLCache", 1.5, 0.5),

@@ -38,7 +38,7 @@ class Script(NamedTuple):
 
 
 SCRIPTS = {
-    "empty": Script("one trivial map", None, 1, """
+    "empty": Script("one trivial map", 1.25, 1.1, """
         with Pool(2) as pool:
             print(pool.map(abs, range(8)))"""),
     "table": Script("a large global dict and 3,000 calls", 1.3, 1, """
