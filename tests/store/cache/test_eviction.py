@@ -226,6 +226,7 @@ def test_writers_reclaim_expired_entries_without_the_background_thread(shared, l
 
 def test_idle_caches_share_one_thread(shared, label):
     shared.cache(label)[1] = 1
+    shared.cache(f"{label} back", store={}, write="back").get(1)  # starts the thread for SIGTERM
     before = threading.active_count()
     for number in range(20):
         shared.cache(f"{label} {number}", ttl=600, maxsize=5)[1] = 1
