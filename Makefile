@@ -17,7 +17,7 @@ KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 .PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-lowest test-newest test-all test-long \
 	test-guest test-glibc test-pythons arm others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-programs brief-sim brief-linux tsan \
-	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release release-fixtures clean
+	memcheck kill kill-programs corruption-program repeat crash levels sim mutations litmus fuzz cross release release-fixtures clean
 
 # Prints the lines that start with "## ".
 ## help: List the main targets
@@ -86,14 +86,17 @@ coverage: build $(VENV)/test
 test-container: build $(VENV)/test
 	.ci/container make demo test
 
-RACING := barriers cache executor key_lock levels open pool_streams queue queues tasks transactions
-# Run the tests of test that a container skips, or whose processes race.
+# Run the tests of test that a container skips.
 test-unconfined: build $(VENV)/test
-	DSM_MUST_FIT=1 $(PYTEST) -k "needs $(RACING:%=or test_%.py)" $(CORE_TESTS)
+	DSM_MUST_FIT=1 $(PYTEST) -m "needs and not sweep" $$(grep -rl --include="test_*.py" mark.needs $(CORE_TESTS))
 
 # Run all other Python tests.
 test-rest: build $(VENV)/test
 	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS)); status=$$?; $(SWEEP) && exit $$status
+
+## repeat: Run the tests of ORDER, a file in build/orders, in their saved order
+repeat: build $(VENV)/test
+	$(BIN)/python tests/orders.py $(or $(ORDER),$(error name a file of build/orders in ORDER))
 
 # Run the examples and doc pages of the last release against this checkout.
 test-releases: build $(VENV)/test
@@ -238,6 +241,10 @@ ctest asan brief-programs brief-sim brief-linux tsan:
 # Compile the programs of kill and crash without running them.
 kill-programs: build
 	+$(KILL) all
+
+# Compile the one of them that needs no built package.
+corruption-program:
+	+$(MAKE) -C tests/kill ../../build/kill/corruption
 
 # Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
 CROSS_CC ?= aarch64-linux-gnu-gcc

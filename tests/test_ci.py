@@ -10,10 +10,13 @@ import pytest
 from processes import ROOT
 
 JOBS = ["static", "python", "compatibility", "packages", "core"]
-# A stub logs its call, and fails if the call matches $FAIL. `find` and `pgrep` report $LEFT.
+NATIVE_STEPS = ["test-wheel", "memcheck", "brief-programs", "tsan"]
+# A stub logs its call, and fails if the call matches $FAIL. `find` and `pgrep` report $LEFT, and
+# the last release is $RELEASE.
 STUB = """#!/bin/bash
 call="${0##*/} $*"
 echo "${DSM_SHARD:--} $call" >>"$LOG"
+[[ $call != *history.py ]] || echo "$RELEASE"
 [[ $call != clang* ]] || read -r _ # its source, or the writer would get SIGPIPE
 [[ ${0##*/} != "$LEFT" ]] || { echo "a leftover"; exit 0; }
 [[ $call != pgrep* && ! $call =~ $FAIL ]]
@@ -71,6 +74,7 @@ def test_all_jobs_run_by_default_and_name_existing_targets(run_ci):
         ("make others", "compatibility"),
         ("test-wheel", "packages"),
         ("tsan", "core"),
+        ("brief-programs", "core"),
     ],
 )
 def test_a_failed_step_fails_its_job_and_all_other_steps_run(command, job, run_ci):
@@ -102,7 +106,8 @@ def test_a_leftover_segment_or_process_fails_the_run(finder, run_ci):
 def test_only_the_python_tests_are_sharded(run_ci):
     _, _, calls = run_ci(DSM_SHARD="2/4")
     sharded = {call.split()[-1] for call in calls if call.startswith("2/4 ")}
-    assert sharded == {"test", "test-rest", "test-unconfined"}
+    assert sharded == {"test", "test-rest"}
+    assert not any("test-unconfined" in call or "microbench" in call for call in calls)
 
 
 @pytest.mark.parametrize(("job", "shard"), [("pyton", "1/1"), ("python", "3/2"), ("python", "0/2")])
@@ -110,31 +115,98 @@ def test_an_unknown_job_or_shard_is_refused_before_any_work(job, shard, run_ci):
     assert run_ci(job, DSM_SHARD=shard) == (2, {}, [])
 
 
-@pytest.mark.parametrize("is_tracked", [False, True])
-@pytest.mark.parametrize(
-    ("path", "jobs"),
-    [("dsm_native/a.py", JOBS[:3]), ("csrc/a/b.h", JOBS), ("a/b.pxd", JOBS), ("setup.py", JOBS)],
-)
-def test_since_skips_the_native_jobs_unless_their_files_changed(
-    path, jobs, is_tracked, run_ci, tmp_path
-):
-    def git(*arguments):
+@pytest.fixture
+def git(run_ci, tmp_path):
+    """Return a function that runs git in a repository whose main has one commit, `release`."""
+
+    def run(*arguments):
         identity = ["-c", "user.name=test", "-c", "user.email=test@localhost"]
         subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True)
 
     (tmp_path / ".ci/git").unlink()
-    git("init", "-q")
-    git("add", ".")
-    git("commit", "-qm", "Start")
-    (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-    (tmp_path / path).touch()
+    run("init", "-qb", "main")
+    run("add", ".ci")
+    run("commit", "-qm", "Start")
+    run("tag", "release")
+    return run
+
+
+@pytest.fixture
+def commit(git, tmp_path):
+    """Return a function that commits a new file."""
+
+    def add(path):
+        create_file(tmp_path / path)
+        git("add", path)
+        git("commit", "-qm", f"Add {path}")
+
+    return add
+
+
+def create_file(path):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.touch()
+
+
+def list_native_steps(outcome):
+    """Return which of the wheels, Valgrind and the C tests a successful run has included."""
+    status, results, calls = outcome
+    assert (status, list(results)[:4]) == (0, ["setup", *JOBS[:3]])
+    return [step for step in NATIVE_STEPS if any(step in call for call in calls)]
+
+
+@pytest.mark.parametrize("is_tracked", [False, True])
+@pytest.mark.parametrize(
+    ("path", "count"), [("dsm_native/a.py", 0), ("csrc/a/b.h", 4), ("a/b.pxd", 2), ("setup.py", 4)]
+)
+def test_since_skips_the_native_jobs_unless_their_files_changed(
+    path, count, is_tracked, run_ci, git, tmp_path
+):
+    create_file(tmp_path / path)
     if is_tracked:
         git("add", path)
-    status, results, calls = run_ci("--since", "HEAD")
-    assert any("tsan" in call for call in calls) == (path in ("csrc/a/b.h", "setup.py"))
-    assert any("memcheck" in call for call in calls) == ("core" in jobs)
-    assert (status, list(results)) == (0, ["setup", *jobs, "leftovers"])
+    assert list_native_steps(run_ci("--since", "HEAD")) == NATIVE_STEPS[:count]
     assert run_ci("--since", "missing") == run_ci("--since") == (2, {}, [])
+
+
+@pytest.mark.parametrize("has_remote", [False, True])
+def test_a_branch_is_compared_with_the_main_that_it_started_from(has_remote, run_ci, git, commit):
+    commit("csrc/earlier.c")
+    if has_remote:
+        git("update-ref", "refs/remotes/origin/main", "HEAD")
+    else:
+        git("switch", "-qc", "work")
+    commit("a.py")
+    assert list_native_steps(run_ci(RELEASE="release")) == []
+    assert list_native_steps(run_ci("--all", RELEASE="release")) == NATIVE_STEPS
+    commit("csrc/new.c")
+    commit("b.py")
+    assert list_native_steps(run_ci(RELEASE="release")) == NATIVE_STEPS
+
+
+@pytest.mark.parametrize("has_remote", [False, True])
+def test_a_clone_of_main_is_compared_with_the_last_release(has_remote, run_ci, git, commit):
+    def list_steps(**variables):
+        if has_remote:
+            git("update-ref", "refs/remotes/origin/main", "HEAD")
+        return list_native_steps(run_ci(**variables))
+
+    commit("a.py")
+    assert list_steps(RELEASE="release") == []
+    commit("csrc/new.c")
+    commit("b.py")
+    assert list_steps(RELEASE="release") == NATIVE_STEPS
+
+
+def test_everything_runs_without_an_earlier_commit_as_the_base(run_ci, git, commit):
+    git("switch", "-qc", "other")
+    commit("a.py")
+    git("switch", "-q", "main")
+    commit("b.py")
+    for release in ("", "missing", "HEAD", "other"):
+        assert list_native_steps(run_ci(RELEASE=release)) == NATIVE_STEPS
+    _, _, calls = run_ci(RELEASE="release", FAIL="history.py")
+    assert any("tsan" in call for call in calls)
 
 
 def test_the_workflow_runs_every_job_and_shard():

@@ -48,4 +48,4 @@ def extract(release: str, folder: Path, *paths: str) -> None:
 
 
 if __name__ == "__main__":  # fails without the history
-    print(f"the last release is {find_last_release()}")
+    print(commit_of(find_last_release()))
