@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import os
 import random
+import time
 
 LONG = bool(os.environ.get("DSM_LONG"))
 SAMPLED = bool(os.environ.get("DSM_SAMPLED"))  # set by CI
+# Chooses the sampled cases, and changes every day. All processes of a run inherit it.
+ROTATION = int(os.environ.get("DSM_ROTATION") or time.time() // 86_400)
+os.environ["DSM_ROTATION"] = str(ROTATION)
 
 
 def length(brief, full, variable=None):
@@ -16,9 +20,10 @@ def length(brief, full, variable=None):
     return full if LONG else brief
 
 
-def sample(cases, count):
-    """Return `count` evenly spaced cases. The last one, usually the hardest, is among them."""
-    return cases[:: -max(1, len(cases) // count)][:count]
+def sample(cases, count, rotation=ROTATION):
+    """Return `count` evenly spaced cases. Consecutive rotations reach all of them."""
+    chosen = {(rotation + step * len(cases) // count) % len(cases) for step in range(count)}
+    return [cases[index] for index in sorted(chosen)]
 
 
 def choose_seed(variable="DSM_KILL_SEED"):

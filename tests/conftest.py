@@ -14,9 +14,11 @@ from collections.abc import Iterator
 
 import pytest
 from campaigns import LONG, SAMPLED, sample
+from deferred_nodes import DeferredCluster
 from hypothesis import HealthCheck, settings
 from members import NEVER_SUSPECT
-from processes import PREFIX, TIMEOUT_S, WARNING_RULES, await_removal, fresh_name
+from orders import Orders
+from processes import PREFIX, TESTS, TIMEOUT_S, WARNING_RULES, await_removal, fresh_name
 from shards import pytest_select_shard  # noqa: F401 - a hook
 
 import dsm_native as dsm
@@ -26,21 +28,27 @@ settings.register_profile(
     "loaded", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not LONG
 )
 settings.load_profile("loaded")
+# The other folders test the nodes themselves, so their clusters have nodes from the start.
+DATA_FOLDERS = ("conformance", "managers", "values", "store/arrays", "store/cache")
+DATA_FOLDERS += ("store/checkpoints", "store/regions", "store/sync")
 MARKERS = (
     "long: a campaign that runs briefly by default, and at full length with DSM_LONG=1",
     "needs(shm_mib, files): skipped with less /dev/shm or a lower limit on open files",
-    "sampled(count): each case takes seconds, so CI (DSM_SAMPLED=1) runs only that many",
+    "sampled(count): each case takes seconds, so CI (DSM_SAMPLED=1) runs that many in rotation",
     "sweep: calls `clean` or `dsm ls`, or overloads the machine, so it must run alone",
 )
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Orders(config))
     # Set here, because the tests of an installed wheel run without pyproject.toml.
     for rule in WARNING_RULES:
         config.addinivalue_line("filterwarnings", rule)
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
     os.environ["PYTHONWARNINGS"] = ",".join(WARNING_RULES)
+    # An idle thread of OpenBLAS spins for 0.1 s, which nearly doubles the cost of importing numpy.
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
     # A shell's background job ignores SIGINT, but the tests of Ctrl-C need the usual handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -128,26 +136,33 @@ def name() -> Iterator[str]:
     await_removal(fresh)
 
 
+def create_cluster(request: pytest.FixtureRequest, name: str, replicas: int) -> dsm.Cluster:
+    """Create a cluster of three nodes. For a test of data, they start only when it needs them."""
+    is_of_data = any(request.path.is_relative_to(TESTS / folder) for folder in DATA_FOLDERS)
+    kind = DeferredCluster if is_of_data else dsm.Cluster
+    return kind(nodes=3, replication_factor=replicas, name=name, stripes=64)
+
+
 @pytest.fixture
-def cluster(name: str) -> Iterator[dsm.Cluster]:
+def cluster(name: str, request: pytest.FixtureRequest) -> Iterator[dsm.Cluster]:
     """A cluster for one test, with three nodes, two replicas and few stripes."""
-    with dsm.Cluster(nodes=3, replication_factor=2, name=name, stripes=64) as opened:
+    with create_cluster(request, name, replicas=2) as opened:
         yield opened
         opened._close(waits=False)  # a failed test may have left an endless task
 
 
 @pytest.fixture
 def nodeless(name: str) -> Iterator[dsm.Cluster]:
-    """A cluster for one test that only stores data. It starts no node, so it costs a third."""
+    """A cluster for one test that only stores data. It has no owner, and starts no node."""
     with dsm.open(name, replication_factor=2, stripes=64) as opened:
         yield opened
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[dsm.Cluster]:
+def shared(request: pytest.FixtureRequest) -> Iterator[dsm.Cluster]:
     """One cluster for the tests of a module that only use regions of their own."""
     fresh = fresh_name()
-    with dsm.Cluster(nodes=3, replication_factor=2, name=fresh, stripes=64) as opened:
+    with create_cluster(request, fresh, replicas=2) as opened:
         yield opened
         report = opened.check()
         assert report.clean, report.messages
@@ -164,18 +179,18 @@ def region(shared: dsm.Cluster, request: pytest.FixtureRequest) -> Iterator[dsm.
 
 
 @pytest.fixture(scope="module")
-def triple() -> Iterator[dsm.Cluster]:
+def triple(request: pytest.FixtureRequest) -> Iterator[dsm.Cluster]:
     """A cluster with three replicas, shared by a module's tests that use separate arrays."""
-    with dsm.Cluster(nodes=3, replication_factor=3, name=fresh_name(), stripes=64) as opened:
+    with create_cluster(request, fresh_name(), replicas=3) as opened:
         yield opened
         assert opened.arrays == []
         assert opened.check().clean
 
 
 @pytest.fixture
-def triplicated(name: str) -> Iterator[dsm.Cluster]:
+def triplicated(name: str, request: pytest.FixtureRequest) -> Iterator[dsm.Cluster]:
     """A cluster for one test, with three replicas."""
-    with dsm.Cluster(nodes=3, replication_factor=3, name=name, stripes=64) as opened:
+    with create_cluster(request, name, replicas=3) as opened:
         yield opened
 
 

@@ -1,0 +1,124 @@
+"""A pytest plugin that shuffles, saves and repeats the order of tests, and prints failures at once.
+
+DSM_SHUFFLE=7 shuffles the files, and the tests within each file. Each process that runs tests saves
+their order in build/orders. `python tests/orders.py FILE` repeats that order in one process, with
+the run's arguments and variables, so it also imports the same modules.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
+VARIABLES = ("DSM_LONG", "DSM_ROTATION", "DSM_SAMPLED", "DSM_KILL_SEED")  # they define the cases
+# Removed, so that it does not apply to a pytest that a test starts.
+REPEATED = os.environ.pop("DSM_REPEATED_ORDER", "")
+
+
+def shuffle(items, seed):
+    """Shuffle the items. Those of a file stay together, because they share its clusters."""
+    chance, files = random.Random(seed), {}
+    for item in items:
+        files.setdefault(item.path, []).append(item)
+    groups = chance.sample(list(files.values()), len(files))
+    return [item for group in groups for item in chance.sample(group, len(group))]
+
+
+def select_saved(items, path):
+    """Return the items that an order file lists, in its order."""
+    by_id = {item.nodeid: item for item in items}
+    saved = Path(path).read_text().splitlines()[1:]
+    if missing := [nodeid for nodeid in saved if nodeid not in by_id]:
+        raise pytest.UsageError(f"cannot repeat {path}: the test {missing[0]} no longer exists")
+    return [by_id[nodeid] for nodeid in saved]
+
+
+class Orders:
+    """The hooks. With pytest-xdist, the workers save the orders and the controller prints."""
+
+    def __init__(self, config):
+        self.config, self.seed = config, os.environ.get("DSM_SHUFFLE", "")
+        worker = getattr(config, "workerinput", {}).get("workerid", "main")
+        self.path = ROOT / f"build/orders/{time.strftime('%m%d-%H%M%S')}-{os.getpid()}-{worker}"
+        self.is_saved = False
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection_modifyitems(self, items):
+        yield
+        os.environ.pop("DSM_SHUFFLE", None)  # as for REPEATED; the controller retains it
+        if REPEATED:
+            items[:] = select_saved(items, REPEATED)
+        elif self.seed:
+            items[:] = shuffle(items, self.seed)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item):
+        with contextlib.suppress(OSError):  # the checkout may be read-only
+            if not self.is_saved:
+                self._start_file()
+            with open(self.path, "a") as file:
+                print(item.nodeid, file=file)
+        return (yield)
+
+    def _start_file(self):
+        invocation = self.config.invocation_params
+        run = {
+            "directory": os.path.relpath(invocation.dir, ROOT),
+            "arguments": [*map(str, invocation.args)],
+            "variables": {name: os.environ.get(name, "") for name in VARIABLES},
+        }
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        self.path.write_text(json.dumps(run) + "\n")
+        self.is_saved = True
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self):
+        report = yield
+        if report.failed and self.is_saved:
+            report.order_file = str(self.path.relative_to(ROOT))
+        return report
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report):
+        if not report.failed:
+            return
+        lines = [f"\nFAILED in {report.when}: {report.nodeid}", report.longreprtext]
+        if hasattr(report, "order_file"):
+            lines.append(f"To repeat this order: make repeat ORDER={report.order_file}")
+        self._print(*lines)
+
+    def pytest_sessionstart(self):
+        names = ["DSM_ROTATION"] * bool(os.environ.get("DSM_SAMPLED"))
+        names += ["DSM_SHUFFLE"] * bool(self.seed)
+        if names and not self.config.option.collectonly:
+            self._print(" ".join(f"{name}={os.environ[name]}" for name in names))
+
+    def _print(self, *lines):
+        terminal = self.config.pluginmanager.get_plugin("terminalreporter")
+        if terminal is not None and not hasattr(self.config, "workerinput"):
+            terminal.write_line("\n".join(lines))
+            terminal.flush()
+
+
+def repeat(path):
+    """Replace this process with a pytest that runs the tests of an order file."""
+    path = Path(path).resolve()
+    run = json.loads(path.read_text().partition("\n")[0])
+    variables = {name: value for name, value in os.environ.items() if name not in VARIABLES}
+    variables |= {name: value for name, value in run["variables"].items() if value}
+    variables |= {"DSM_REPEATED_ORDER": str(path), "DSM_SHARD": "1/1"}
+    os.chdir(ROOT / run["directory"])
+    command = [sys.executable, "-m", "pytest", *run["arguments"], "-n0", "--dist=no"]
+    os.execve(sys.executable, command, variables)
+
+
+if __name__ == "__main__":
+    repeat(sys.argv[1])
