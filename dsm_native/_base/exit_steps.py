@@ -9,12 +9,15 @@ steps.
 
 from __future__ import annotations
 
+import _thread
 import atexit
+import contextlib
+import os
 import sys
 from collections.abc import Callable, Sequence
 
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.ctrl_c import note_interrupt, was_interrupted
 
 # These run while the program's threads, temporary files and log handlers still exist.
 EARLY_STEPS = (
@@ -33,9 +36,14 @@ LATE_STEPS = (
     "parcels",
 )
 _NEED_THREAD_POOLS = "hosts", "caches"  # Dask's client and a backing store may use one
+_WAIT_FOR_WORK = "tasks", "actors", "hosts", "executors"  # or cancel it, after an interrupt
+QUIET_S = 2.0  # until the exit says what it waits for
+_POLL_MIN_S, _POLL_MAX_S = 0.0002, 0.02
 
 _steps: dict[str, Callable[[], object]] = {}
 _is_early_run_due = False
+_interrupted_pid = 0  # a forked child has another one
+_quiet_until: dict[tuple[int, int], float] = {}  # by the process and thread that run the steps
 
 
 def add_step(name: str, step: Callable[[], object]) -> None:
@@ -52,15 +60,28 @@ def add_step(name: str, step: Callable[[], object]) -> None:
 
 
 def _run(names: Sequence[str]) -> None:
+    runner = os.getpid(), _thread.get_ident()
+    _quiet_until[runner] = time.monotonic() + QUIET_S
+    try:
+        _run_each(names)
+    finally:
+        _quiet_until.pop(runner, None)
+
+
+def _run_each(names: Sequence[str]) -> None:
+    rest = names[1:]
     try:
         if step := _steps.get(names[0]):
             step()
-    except KeyboardInterrupt:
-        note_interrupt()
+    except (KeyboardInterrupt, SystemExit) as error:  # the latter from a signal handler
+        if names[0] in _WAIT_FOR_WORK and not is_exit_interrupted():
+            rest = names
+        if rest is names or isinstance(error, KeyboardInterrupt):
+            note_interrupted_exit()
         raise
     finally:
-        if names[1:]:
-            _run(names[1:])
+        if rest:
+            _run_each(rest)
 
 
 def _run_early_steps_once() -> None:
@@ -75,16 +96,45 @@ def run_all_steps() -> None:
     _run(EARLY_STEPS + LATE_STEPS)
 
 
-def is_exit_normal() -> bool:
-    """Return False if this process exits because of an exception or Ctrl-C."""
+def _find_uncaught_error() -> object:
     is_interactive = hasattr(sys, "ps1") or sys.flags.inspect  # the session has survived its errors
-    has_failed = not is_interactive and getattr(sys, "last_value", None) is not None
-    return not has_failed and not was_interrupted()
+    return None if is_interactive else getattr(sys, "last_value", None)
 
 
-def stems_from_ctrl_c(error: object) -> bool:
-    """Return whether the exception that ends a block is Ctrl-C, or a handler's answer to it."""
-    return isinstance(error, KeyboardInterrupt) or (error is not None and was_interrupted())
+def is_exit_normal() -> bool:
+    """Return False if this process exits because of an exception, or its exit was interrupted."""
+    return _find_uncaught_error() is None and _interrupted_pid != os.getpid()
+
+
+def is_exit_interrupted() -> bool:
+    """Return whether Ctrl-C has caused or interrupted this process's exit."""
+    return isinstance(_find_uncaught_error(), KeyboardInterrupt) or _interrupted_pid == os.getpid()
+
+
+def note_interrupted_exit() -> None:
+    """Have the remaining steps cancel their work, and replace the exit status 0 by 1."""
+    global _interrupted_pid
+    _interrupted_pid = os.getpid()
+    from dsm_native._native.cluster.members import fail_exit  # a user of `mp` has not loaded it
+
+    fail_exit()
+
+
+def announce_wait(is_done: Callable[[], bool], describe: Callable[[], str]) -> None:
+    """Precede a wait for work. In an exit that takes `QUIET_S`, name that work on stderr."""
+    quiet_until, pause = _quiet_until.get((os.getpid(), _thread.get_ident())), _POLL_MIN_S
+    if quiet_until is None:
+        return
+    quiet_until = max(quiet_until, time.monotonic() + QUIET_S / 10)  # a brief wait needs no line
+    while not is_done():  # some Pythons start no timer thread during the exit
+        if time.monotonic() >= quiet_until:
+            line = f"dsm_native: the exit waits for {describe()}; press Ctrl-C to cancel\n"
+            with contextlib.suppress(AttributeError, OSError, ValueError):  # stderr is unusable
+                sys.stderr.write(line)
+                sys.stderr.flush()
+            return
+        time.sleep(pause)
+        pause = min(2 * pause, _POLL_MAX_S)
 
 
 atexit.register(_run, LATE_STEPS)

@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from dsm_native._base.exit_steps import add_step, run_all_steps, stems_from_ctrl_c
+from dsm_native._base.exit_steps import add_step, note_interrupted_exit, run_all_steps
 from dsm_native._base.lifetime import stale_segments
 from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._base.per_process import PerProcess, close_values
@@ -415,9 +414,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
     def close(self) -> None:
         """Detach from the cluster. In the owner, also stop the nodes and remove the segments.
 
-        The call first waits for this process's tasks and calls of actors, except for detached tasks
-        and those that a timeout has given up. Ctrl-C cancels them, as does an exception in a
-        `with` block.
+        The call first waits for this process's tasks and calls of actors, except for detached
+        tasks. Ctrl-C during that wait cancels them, as does an exception in a `with` block.
 
         Views stay valid, and all other calls raise `ClosedError` afterwards. Closing twice is
         harmless. A task cannot close its node's own cluster, because all tasks share it. If
@@ -427,7 +425,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
             DSMError: If the final checkpoint or write-back has failed. The handle is closed.
             WorkerLostError: If a worker has ended before the subtasks of its returned tasks.
         """
-        self._close(waits=not stems_from_ctrl_c(sys.exception()))
+        self._close(waits=True)
 
     def _close(self, waits: bool) -> None:
         own = attached.own()
@@ -442,8 +440,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         return self
 
     def __exit__(self, _kind: object = None, error: object = None, _trace: object = None) -> None:
-        is_normal = error is None or (isinstance(error, SystemExit) and not error.code)
-        self._close(waits=is_normal and not stems_from_ctrl_c(error))
+        self._close(waits=error is None or (isinstance(error, SystemExit) and not error.code))
 
     def __repr__(self) -> str:
         state = "closed" if self.closed else "open"
@@ -537,8 +534,10 @@ def _close_all() -> None:
         return
     end_with_interpreter()
     for cluster in [*_closing.copy(), *cast(list[Cluster], attached.clusters())]:
-        with contextlib.suppress(KeyboardInterrupt):  # threads and handlers may have added tasks
-            cluster._finish_tasks(is_exit=True)
+        try:
+            cluster._finish_tasks(is_exit=True)  # threads and handlers may have added tasks
+        except (KeyboardInterrupt, SystemExit):
+            note_interrupted_exit()
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
             cluster._end_caches()  # cache standbys must not inherit the cluster
             if not cluster._detached:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
 
 _BINDINGS = {
-    "": "_cyutility _library ctrl_c data_limit faults forks huge_pages polling stack_report stalls "
+    "": "_cyutility _library data_limit faults forks huge_pages polling stack_report stalls "
     "waiting",
     "arrays.": "array array_directory array_notifier files pages",
     "caches.": "cache",

@@ -22,13 +22,13 @@ from multiprocessing import pool
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.exit_steps import add_step
+from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.exit_steps import add_step, announce_wait, is_exit_interrupted
 from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.ctrl_c import note_submission, note_wait, was_interrupted
 from dsm_native._native.mp.call_queue import CALL, STARMAP, Cursor, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import WorkerLostError
@@ -128,6 +128,34 @@ class _ExecutorSupervisor(Supervisor):
             if time.monotonic() - death_time < SAME_SIGNAL_SECONDS:
                 self.break_down(str(death))
 
+    def cancel_work(self) -> None:
+        """Cancel the waiting calls. The exit then terminates the workers of the running ones."""
+        for job in self.queue.jobs.copy().values() if os.getpid() == self._pid else ():
+            job.future._is_awaited = False
+            job.future.cancel()
+
+    def finish_work(self) -> None:
+        """Wait for the calls that were not cancelled, and for the exit of the workers."""
+        present = [job.future for job in self.queue.jobs.copy().values()]
+        awaited = [future for future in present if future._is_awaited]
+        has_unwanted = any(not (future._is_awaited or future.done()) for future in present)
+
+        def is_finished() -> bool:
+            while awaited and awaited[-1].done():
+                awaited.pop()
+            return not awaited
+
+        def describe() -> str:
+            count = sum(not future.done() for future in awaited)
+            return f"{count:,} call{'s' * (count > 1)} of a ProcessPoolExecutor"
+
+        announce_wait(is_finished, describe)
+        if has_unwanted:
+            while not is_finished():  # `futures.wait` would miss a cancellation
+                time.sleep(SLICE_S)
+            self.break_down("the program exits after Ctrl-C")
+        self.join()
+
     def break_down(self, cause: str, method: str = "terminate", death: Death | None = None) -> None:
         """End the workers with that method of `Process`, and fail the unfinished futures."""
         with self._lock:
@@ -213,36 +241,43 @@ def _finish_work() -> None:
     for supervisor in list(registry.supervisors):
         supervisor.record_shutdown(getattr(sys, "last_value", None))
         supervisor.queue.close()
-        if was_interrupted() and supervisor.queue.jobs:
-            for job in supervisor.queue.jobs.copy().values():
-                job.future.cancel()
-            supervisor.break_down("the program exits after Ctrl-C")
-        supervisor.join()
+        if is_exit_interrupted():
+            supervisor.cancel_work()
+        supervisor.finish_work()
 
 
 add_step("executors", _finish_work)
-_UNFINISHED = "PENDING", "RUNNING"
 
 
 class Future(futures.Future[Any]):
-    """A future whose outcome follows the log records of its call. A wait for it outdates Ctrl-C."""
+    """A future whose outcome follows the log records of its call."""
 
     _server: LogServer | None = None
+    _supervisor: weakref.ref[_ExecutorSupervisor]
+    _is_awaited = True  # by the exit
+
+    def _cancel_work(self, error: KeyboardInterrupt) -> None:
+        is_outcome = error is self._exception  # the call itself has raised it
+        if not is_outcome and (supervisor := self._supervisor()) is not None:
+            supervisor.cancel_work()
 
     def result(self, timeout: float | None = None) -> Any:
-        if self._state in _UNFINISHED:
-            note_wait()
         try:
             return futures.Future.result(self, timeout)
+        except KeyboardInterrupt as error:
+            self._cancel_work(error)
+            raise
         finally:
             if self._server is not None and self.done():
                 self._server.await_records()
             del self  # break the cycle from the exception through this frame to the future
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        if self._state in _UNFINISHED:
-            note_wait()
-        error = super().exception(timeout)
+        try:
+            error = super().exception(timeout)
+        except KeyboardInterrupt as interrupt:
+            self._cancel_work(interrupt)
+            raise
         if self._server is not None:
             self._server.await_records()
         return error
@@ -419,8 +454,12 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
         for job in self._supervisor.queue.jobs.copy().values() if cancel_futures else ():
             job.future.cancel()
         self._supervisor.record_shutdown(sys.exception())
-        if wait:
-            self._supervisor.join()
+        try:
+            if wait:
+                self._supervisor.join()
+        except KeyboardInterrupt:
+            self._supervisor.cancel_work()
+            raise
 
     if TYPE_CHECKING:
 
@@ -439,8 +478,8 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
             supervisor = self._supervisor
             if len(supervisor.places) < self._max_workers:
                 self._grow()
-            note_submission()
             future = Future()
+            future._supervisor = weakref.ref(supervisor)
             if (server := self._defaults.server) is not None:
                 future._server = server
             if type(fn) is _ChunkFunction:

@@ -24,18 +24,18 @@ import pickle
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from functools import partial
 from itertools import chain, repeat
 from posix import urandom
 from typing import Any
 
-from dsm_native._base.giving_up import find_given_up, note_timeout
+from dsm_native._base.exit_steps import announce_wait
 from dsm_native._base.log import warn
 from dsm_native._base.threads import guarded
 from dsm_native._etcd.application import is_pickle_allowed
 from dsm_native._native import steady_time as time
-from dsm_native._native.ctrl_c import note_wait
+from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.scheduling.callbacks import Calls
 from dsm_native._tasks.shipping.functions import fingerprint
 from dsm_native._tasks.shipping.pickling import is_importable
@@ -46,6 +46,7 @@ from dsm_native.scale._batches import BATCH_BYTES, CALL, CALLS_S, Failure, decod
 from dsm_native.scale._dask_attempts import POLL_S
 from dsm_native.scale._host_batches import CALLS_OVERRUN_S, BatchReply
 from dsm_native.scale._session import Session
+from dsm_native.scale._streams import Stream
 
 BATCHES_PER_SLOT = 2  # one runs while the other travels
 FUNCTIONS_MAX = 64  # whose senders are reused
@@ -74,12 +75,10 @@ class CallFuture(Future[Any]):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the call's exception, or None."""
-        if not self.done():
-            note_wait()
         try:
             return super().exception(timeout)
-        except TimeoutError:
-            note_timeout(self)
+        except KeyboardInterrupt:
+            self._queue.abandon()
             raise
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
@@ -130,6 +129,7 @@ class CallQueue:
         self._is_closed = self._is_withdrawn = False
         self._thread: threading.Thread | None = None
         self._callbacks = Calls()
+        self.streams: WeakSet[Stream] = WeakSet()  # those of the executor's maps
 
     # ---- submitting ------------------------------------------------------------------------------
 
@@ -399,6 +399,13 @@ class CallQueue:
             self._is_withdrawn = self._is_closed
         self._cancel_waiting(self._unfinished)
 
+    def abandon(self) -> None:
+        """Cancel all calls and streams. Calls that have started are interrupted."""
+        self.cancel_waiting()
+        for stream in list(self.streams):
+            stream.stop(CancelledError())
+        self._session.cancel_batches()
+
     def close(self) -> None:
         """Stop accepting calls."""
         with self._changed:
@@ -421,20 +428,14 @@ class CallQueue:
             self._callbacks.close()
 
     def finish_before_exit(self, is_connected: Callable[[], bool]) -> None:
-        """Wait for the present calls and their callbacks. Cancel the calls that are given up."""
+        """Wait for the present calls and their callbacks."""
         with self._changed:
             present = self._unfinished.copy()
-        given_up = set(filter(find_given_up(), present))
+        is_finished = partial(self._unfinished.isdisjoint, present)
+        announce_wait(lambda: is_finished() or not is_connected(), lambda: "calls on hosts")
         while is_connected():
-            self._cancel_waiting(given_up)
             with self._changed:
-                unwanted = [one for one in self._running if given_up.issuperset(one.calls.values())]
-            for batch in unwanted:
-                batch.future.cancel()
-            with self._changed:
-                is_done = self._changed.wait_for(
-                    partial(self._unfinished.isdisjoint, present), POLL_S
-                )
+                is_done = self._changed.wait_for(is_finished, POLL_S)
             if is_done:
                 self._callbacks.wait()
                 return

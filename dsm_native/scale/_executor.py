@@ -14,14 +14,12 @@ from concurrent import futures
 from hashlib import blake2b
 from typing import Any, NoReturn, TypeVar
 
-from dsm_native._base.exit_steps import add_step, is_exit_normal
+from dsm_native._base.exit_steps import add_step, is_exit_interrupted, is_exit_normal
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.progress import check_progress
 from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
-from dsm_native._native.ctrl_c import note_submission
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
-from dsm_native._native.weak_set import WeakSet
 from dsm_native._tasks.scheduling.broadcasts import Broadcasts
 from dsm_native._tasks.shipping.global_generators import refuse_bound_generators
 from dsm_native._tasks.shipping.pickling import is_importable
@@ -95,7 +93,6 @@ class HostsExecutor(futures.Executor):
             self._engine, cluster, retries, task_timeout, initializer, initargs, options
         )
         self._calls, self._broadcasts = CallQueue(self._session, self._capacity), Broadcasts()
-        self._streams: WeakSet[Stream] = WeakSet()  # their threads keep the unfinished ones alive
         self._is_shut_down = False
         self._is_connected = _awaited.get()[self._calls] = self._engine.watch_connection()
 
@@ -131,7 +128,6 @@ class HostsExecutor(futures.Executor):
         return self._calls.submit(fn, args, kwargs, workers)
 
     def _check_open(self) -> None:
-        note_submission()
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
@@ -172,10 +168,10 @@ class HostsExecutor(futures.Executor):
         deadline, register = deadline_of(timeout), self._register_stream
         calls = ExecutorMap(self._session, self._capacity, fn, iterables, size, bound, register)
         self._check_open()  # another thread may have closed the session meanwhile
-        return calls.start(deadline, progress)
+        return calls.start(deadline, progress, self._calls.abandon)
 
     def _register_stream(self, stream: Stream) -> None:
-        self._streams.add(stream)
+        self._calls.streams.add(stream)
         _awaited.get()[stream] = self._is_connected
 
     # ---- placement -----------------------------------------------------------------------------
@@ -242,10 +238,7 @@ class HostsExecutor(futures.Executor):
 
     def abandon(self) -> None:
         """Cancel all calls. Those that have started are interrupted."""
-        self._calls.cancel_waiting()
-        for stream in list(self._streams):
-            stream.stop(futures.CancelledError())
-        self._session.cancel_batches()
+        self._calls.abandon()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Call `shutdown`. After Ctrl-C in the block, do not wait for any call."""
@@ -265,16 +258,20 @@ class HostsExecutor(futures.Executor):
         self._is_shut_down = True
         self._calls.close()
         self._broadcasts.release()
-        streams = list(self._streams)
+        streams = list(self._calls.streams)
         if cancel_futures:
             self._calls.cancel_waiting()
             for stream in streams:
                 stream.cancel_unsent()
             self._session.cancel_batches(interrupts=False)
         if wait:
-            self._calls.join()
-            for stream in streams:
-                stream.await_fed()
+            try:
+                self._calls.join()
+                for stream in streams:
+                    stream.await_fed()
+            except KeyboardInterrupt:
+                self.abandon()
+                raise
         self._session.close(self._calls.is_idle() and all(one.is_over() for one in streams))
 
 
@@ -283,9 +280,11 @@ _awaited = PerProcess(weakref.WeakKeyDictionary[CallQueue | Stream, Callable[[],
 
 
 def _finish_before_exit() -> None:
-    awaited = _awaited.get().copy() if is_exit_normal() else {}
-    for work, is_connected in [*awaited.items()]:
-        if isinstance(work, CallQueue):
+    for work, is_connected in [*_awaited.get().copy().items()]:
+        if not is_exit_normal():
+            if is_exit_interrupted() and isinstance(work, CallQueue) and is_connected():
+                work.abandon()
+        elif isinstance(work, CallQueue):
             work.finish_before_exit(is_connected)
         else:
             work.await_fed(is_connected)

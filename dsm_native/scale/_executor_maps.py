@@ -84,8 +84,14 @@ class ExecutorMap:
         self._chunk_count = 0  # taken from the input
         self._is_exhausted = False
 
-    def start(self, deadline: float | None, progress: Advance | bool | None) -> Iterator[Any]:
-        """Submit all chunks that the buffer admits, and return the iterator of the results."""
+    def start(
+        self, deadline: float | None, progress: Advance | bool | None, cancel: Callable[[], None]
+    ) -> Iterator[Any]:
+        """Submit the chunks that the buffer admits, and return the iterator of the results.
+
+        The iterator calls `cancel` if Ctrl-C ends its wait.
+        """
+        self._cancel_work = cancel
         try:
             self._start_stream()
             self._feed(0)
@@ -184,6 +190,9 @@ class ExecutorMap:
                 portion = stream.take_portion(deadline, None)
             except multiprocessing.TimeoutError:
                 raise TimeoutError from None
+            except KeyboardInterrupt:
+                self._cancel_work()
+                raise
             if portion is None:
                 self._streams.popleft()
             elif isinstance(portion, Failure):

@@ -28,6 +28,7 @@ from multiprocessing.pool import IMapIterator
 from typing import Any
 
 from dsm_native._base.deadline import time_left
+from dsm_native._base.exit_steps import announce_wait
 from dsm_native._base.notes import note_input_thread, note_item, wrap_stop_iteration
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
@@ -499,6 +500,7 @@ class Stream:
         def is_idle() -> bool:
             return self._is_over or (self._is_feeding and self._arrived == self._numbered)
 
+        announce_wait(lambda: is_idle() or not is_connected(), lambda: "a map on hosts")
         while is_connected():
             with self._changed:
                 if self._changed.wait_for(is_idle, FILL_S):

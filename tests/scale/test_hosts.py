@@ -197,7 +197,7 @@ def test_refills_of_a_buffer_share_a_batch_that_occupies_all_nodes(idle, monkeyp
     idle.count_slots = lambda: {"worker": 8}
     with HostsExecutor(None, nodes=8) as pool:
         results = pool.map(abs, iter(range(16)), buffersize=8)
-        (stream,) = pool._streams
+        (stream,) = pool._calls.streams
         for batch in [idle.take() for _ in range(8)]:
             finish(batch, seconds=0.1, width=8)
         eventually(lambda: stream._arrived == 8, "all replies are read")
@@ -298,7 +298,7 @@ def test_ctrl_c_ends_the_block(idle):
 
 
 ENDING = """
-import pathlib, sys, time
+import pathlib, signal, sys, time
 from dsm_native.scale import HostsExecutor
 def save(number, folder=sys.argv[1]):
     time.sleep(0.05)
@@ -306,9 +306,11 @@ def save(number, folder=sys.argv[1]):
 def hold(folder=sys.argv[1]):
     while not pathlib.Path(folder, "released").exists():
         time.sleep(0.01)
-def give_up(future):
-    try: future.result(0.01)
-    except TimeoutError: pass
+def catch_ctrl_c(wait):
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    signal.setitimer(signal.ITIMER_REAL, 0.5)
+    try: wait()
+    except KeyboardInterrupt: pass
 pool = HostsExecutor(client, linger=0, nodes=2)
 """
 
@@ -317,8 +319,10 @@ pool = HostsExecutor(client, linger=0, nodes=2)
     ("ending", "count"),
     [
         ("pool.submit(save, 0); pool.executor().map(save, range(1, 6))", 6),
-        ("give_up(pool.submit(hold)); pool.submit(save, 0)", 1),
+        ("try: pool.submit(save, 0).result(0)\nexcept TimeoutError: pass", 1),
         ("pool.submit(hold); 1 / 0", 0),
+        ("future = pool.submit(hold); catch_ctrl_c(future.result)", 0),
+        ("pool.submit(hold); catch_ctrl_c(pool.map(hold, sys.argv[1:]).__next__)", 0),
         ("pool.submit(hold); getattr(client, 'close', client.shutdown)()", 0),
     ],
 )

@@ -131,10 +131,10 @@ def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, e
         with cluster.array("grid", (4,), "int64").writing() as grid:
             grid[:] = 7
         cluster.region("ordered", consistency="sequential")["key"] = 1
-        with pytest.raises(TimeoutError):  # so that `close` does not wait for it
-            cluster.actor(lambda: write, name="writer")().result(0)
+        call = cluster.actor(lambda: write, name="writer", restart=True)()
         pid = cluster.stats()["actors"][0]["pid"]
         cluster.default.wait("count", newer_than=0)
+        assert not call.cancel()  # so that `close` does not wait for it
         if ending == "dsm stop":
             assert stop(name) == []
     await_exit(pid)

@@ -69,14 +69,13 @@ class LinkCore:
         fields = self._records.get(self.key)
         if fields is None or fields != self._fields:
             self._check_record(fields)
-        note_submission()
         future, inputs = self._create_future(self, method), None
         for value in (*args, *kwargs.values()) if kwargs else args:
             if not is_atom(value):
                 is_plain = False
                 has_inputs = has_inputs or issubclass(type(value), Future)
         if has_inputs:
-            inputs, args, kwargs = self._take_inputs(future, args, kwargs)
+            inputs, args, kwargs = self._take_inputs(args, kwargs)
         body = encode(self, (method, args, kwargs), is_plain, future)
         with self._lock:
             if not has_inputs and not self._held:

@@ -14,7 +14,6 @@ import struct
 from concurrent.futures import Future
 
 from dsm_native._native.checkpoints.frames import hash64
-from dsm_native._native.ctrl_c import note_submission
 from dsm_native._native.replication.groups import any_stamps
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import get_pid

@@ -27,14 +27,12 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
-from dsm_native._base.giving_up import find_given_up, note_inputs, note_timeout
 from dsm_native._base.lifetime.ending import ACTORS, is_asked
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread, green
 from dsm_native._base.workers.restart import describe_exit
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.ctrl_c import note_wait
 from dsm_native._native.parsing import Duration
 from dsm_native._native.tasks.actor_calls import (
     LOST,
@@ -50,12 +48,13 @@ from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.nodes.status import ExitWatch, identify_process
 from dsm_native._tasks.residents import actor_records, messages, registry
-from dsm_native._tasks.residents.actor_records import PROGRESS
+from dsm_native._tasks.residents.actor_records import NAMED, PROGRESS
 from dsm_native._tasks.residents.futures import CANCELLED, ERROR, ResidentFuture
 from dsm_native._tasks.residents.registry import Resident
 from dsm_native._tasks.residents.shared_parts import SharedParts, split_body
 from dsm_native._tasks.residents.storage import discard, use_headroom
 from dsm_native._tasks.scheduling.callbacks import Calls
+from dsm_native._tasks.scheduling.ctrl_c import cancel_cluster_work
 from dsm_native._tasks.scheduling.future import LazyFuture, TaskFuture
 from dsm_native._tasks.scheduling.inputs import Sources, fill_inputs, take_futures
 from dsm_native._values.arrays.shared_views import refer
@@ -82,17 +81,13 @@ class ActorFuture(ResidentFuture[Result]):
     """The `concurrent.futures.Future` of one call of an actor's method."""
 
     _number = 0  # 0 until the call is sent
+    _is_awaited = True  # by the exit and `close`; see actor_finishing.py
 
     def __init__(self, link: Link, method: str) -> None:
         LazyFuture.__init__(self, link.caller.callbacks)
         self._link, self._method = link, method
         self._shared: list[Any] = []  # the memory to which the call refers
         self._alarms: list[Any] = []  # of the threads that wait behind the receiving one
-
-    def _list_ahead(self) -> list[Any]:
-        """Return the unfinished calls that run before this one, for _base/giving_up.py."""
-        calls = self._link.list_calls()
-        return calls[: calls.index(self)] if self in calls else []
 
     def _refer(self, value: Any) -> Any:
         return refer(self._shared, value)
@@ -133,22 +128,21 @@ class ActorFuture(ResidentFuture[Result]):
         super().add_done_callback(fn)
 
     def _await(self, timeout: Duration | None) -> None:
-        if timeout is None and self._state == "PENDING" and not serving and not green():
-            note_wait()
-            self._link.caller.wait(self)
-        else:
-            super()._await(timeout)
+        try:
+            if timeout is None and self._state == "PENDING" and not serving and not green():
+                self._link.caller.wait(self)
+            else:
+                super()._await(timeout)
+        except KeyboardInterrupt:
+            cancel_cluster_work(self._link.caller.handle)
+            raise
 
     def _await_until(self, deadline: float) -> None:
         self._refuse_own_actor()
         if not green():
             self._link.caller.wait(self, deadline)
         if self._state == "PENDING":
-            try:
-                super()._await_until(deadline)
-            except TimeoutError:
-                note_timeout(self)
-                raise
+            super()._await_until(deadline)
 
     def running(self) -> bool:
         """Return whether the actor has started the call and not finished it."""
@@ -156,6 +150,9 @@ class ActorFuture(ResidentFuture[Result]):
 
     def cancel(self) -> bool:
         """Cancel the call if the actor has not started it.
+
+        A running call continues. If its actor is named and has `restart=True`, this process's exit
+        and `close` no longer wait for it.
 
         Returns:
             True if the call is cancelled, False if it is running or has finished.
@@ -182,6 +179,7 @@ class Link(LinkCore, messages.Encoding):
     """The calls from this process to one actor."""
 
     _create_future = ActorFuture
+    _take_inputs = staticmethod(take_futures)
 
     def __init__(self, caller: Caller, key: str, actor_id: str, title: str) -> None:
         self.caller, self.key, self.id, self.title = caller, key, actor_id, title
@@ -204,11 +202,6 @@ class Link(LinkCore, messages.Encoding):
             raise error
         self._fields = fields
         self._watch_process(Resident(*fields))
-
-    def _take_inputs(self, future: ActorFuture[Any], args: Any, kwargs: Any) -> tuple[Any, ...]:
-        sources, args, kwargs = take_futures(args, kwargs)
-        note_inputs(future, sources)
-        return sources, args, kwargs
 
     def _hold(self, future: ActorFuture[Any], sources: Sources, body: messages.Body) -> None:
         # The caller may change its arrays meanwhile.
@@ -234,13 +227,6 @@ class Link(LinkCore, messages.Encoding):
         """Return the held and unanswered calls in order."""
         with self._lock:
             return [*self.sent.copy(), *(future for future, _, _ in self._held.copy())]
-
-    def await_calls(self) -> None:
-        """Wait for the present calls, unless the program has given up one of them."""
-        calls, is_given_up = self.list_calls(), find_given_up()
-        if all(one.done() for one in calls if is_given_up(one)):
-            for future in calls:
-                future._await(None)
 
     def _send_large(self, head: bytes, body: messages.Body) -> None:
         parts, holder = SharedParts(self._handle), head + bytes.fromhex(self.id)
@@ -294,6 +280,8 @@ class Link(LinkCore, messages.Encoding):
         # The actor records the start and then looks for the mark, so one side sees the other.
         if self.started()[0] < number or not discard(self._progress, mark):
             future._settle(CANCELLED)
+        elif self.key.startswith(NAMED) and (record := registry.read(self._handle, self.key)[0]):
+            future._is_awaited &= not record.restarts
 
     def _watch_process(self, record: Resident) -> None:
         if not self._watches or self._watches[-1].process != record.process:

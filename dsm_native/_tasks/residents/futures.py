@@ -8,7 +8,6 @@ from concurrent import futures
 from typing import Any, TypeVar
 
 from dsm_native._base.deadline import deadline_after, time_left
-from dsm_native._native.ctrl_c import note_wait
 from dsm_native._native.parsing import Duration
 from dsm_native._native.tasks.actor_calls import CANCELLED as CANCELLED
 from dsm_native._native.tasks.actor_calls import ERROR as ERROR
@@ -61,7 +60,6 @@ class ResidentFuture(LazyFuture[Result]):
 
     def _await(self, timeout: Duration | None) -> None:
         if self._state == "PENDING":
-            note_wait()
             self._await_until(deadline_after(timeout))
 
     def _await_until(self, deadline: float) -> None:

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
+from dsm_native._base.exit_steps import announce_wait
 from dsm_native._base.threads import Thread, green, guarded, is_in_hub, join_unless_in_hub
 from dsm_native._native import upstream
 from dsm_native._native.forks import call_in_child
@@ -53,6 +54,7 @@ class Calls:
         thread = self._thread
         if thread is not None and not is_in_callback() and not is_in_hub():
             self.calls.put((has_run := threading.Event()).set)
+            announce_wait(lambda: has_run.is_set() or not thread.is_alive(), lambda: "a callback")
             while thread.is_alive() and not has_run.wait(CHECK_S):
                 pass
 

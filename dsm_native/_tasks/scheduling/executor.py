@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import Any, ParamSpec, TypeVar
 
-from dsm_native._base.exit_steps import stems_from_ctrl_c
 from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._base.workers.task_settings import TaskSettings, check_settings
 from dsm_native._native.parsing import Count, Duration, deadline_of
@@ -164,9 +163,9 @@ class ClusterExecutor(futures.Executor):
         self._broadcasts.release()
 
     def __exit__(self, _kind: object = None, error: object = None, _trace: object = None) -> None:
-        """Call `shutdown`. After Ctrl-C in the block, abandon the executor's tasks first."""
-        if stems_from_ctrl_c(error):
-            self._submitter.abandon()
+        """Call `shutdown`. After Ctrl-C in the block, cancel the executor's tasks first."""
+        if isinstance(error, KeyboardInterrupt):
+            self._submitter.cancel_work()
         self.shutdown()
 
     # ---- placement -------------------------------------------------------------------------------

@@ -7,14 +7,12 @@ stays in shared memory until then.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent import futures
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
-from dsm_native._base.giving_up import note_timeout
 from dsm_native._base.threads import guarded
 from dsm_native._base.validation import check_flag
-from dsm_native._native.ctrl_c import note_interrupt, note_wait
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks import task_lock
 from dsm_native._native.tasks.completion import Condition, call_holding, complete, keep
@@ -52,8 +50,6 @@ class LazyFuture(futures.Future[Result]):
     """
 
     _get_snapshot = snapshot_of
-    _inputs: Sequence[Any] = ()  # see _base/giving_up.py
-    _has_timed_out = False
 
     def __init__(self, callbacks: Calls) -> None:
         # The base class's constructor would create a condition that Ctrl-C can leave locked.
@@ -93,7 +89,8 @@ class LazyFuture(futures.Future[Result]):
     def result(self, timeout: Duration | None = None) -> Result:
         """Return the call's result or raise its exception.
 
-        Ctrl-C during the wait also ends a task, unless it is detached. A timeout ends no call.
+        Ctrl-C during the wait cancels the work of that executor or cluster, unless the call is
+        detached. A timeout ends no call.
 
         Args:
             timeout: The most seconds to wait. None waits indefinitely.
@@ -120,7 +117,8 @@ class LazyFuture(futures.Future[Result]):
     def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the call and return its exception.
 
-        Ctrl-C during the wait also ends a task, unless it is detached. A timeout ends no call.
+        Ctrl-C during the wait cancels the work of that executor or cluster, unless the call is
+        detached. A timeout ends no call.
 
         Args:
             timeout: The most seconds to wait. None waits indefinitely.
@@ -330,13 +328,13 @@ class TaskFuture(LazyFuture[Result]):
         if self._state in _UNFINISHED:
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
             try:
-                note_wait()
                 if not self._scheduler.wait_until(self.done, optional_timeout(timeout), sleepers):
-                    note_timeout(self)
                     raise TimeoutError
             except KeyboardInterrupt:
-                self._scheduler.abandon(self)
-                note_interrupt()
+                try:
+                    self._submitter.cancel_after_ctrl_c()
+                finally:
+                    self._scheduler.abandon(self)
                 raise
         self._submitter.await_records()
 

@@ -133,7 +133,7 @@ def results_of(submitter: Submitter, map_results: MapResults, end: float | None)
     try:
         for _ in range(map_results.created):
             while (entry := pop()) is MISSING:
-                if not submitter.scheduler.wait_until(map_results.has_next, _time_until(end)):
+                if not submitter.wait_until(map_results.has_next, _time_until(end)):
                     raise TimeoutError
             if type(entry) is Outcome:
                 yield submitter.result_of((entry, entry := None)[0])
@@ -202,7 +202,7 @@ def buffered_results(
         while results.taken < results.created:
             while (entry := pop()) is MISSING:
                 refill_at = refill()
-                if not scheduler.wait_until(results.has_next, _time_until(end)):
+                if not submitter.wait_until(results.has_next, _time_until(end)):
                     raise TimeoutError
             if results.taken >= refill_at:
                 refill_at = refill()
@@ -259,7 +259,7 @@ def _time_until(end: float | None) -> float | None:
 def each_of(submitter: Submitter, map_results: MapResults) -> list[Any]:
     """Wait for all results and return them in order, with the exception of each failed item."""
     try:
-        submitter.scheduler.wait_until(lambda: not map_results.missing, None)
+        submitter.wait_until(lambda: not map_results.missing, None)
     finally:
         if map_results.missing:
             submitter.scheduler.abandon(map_results)
@@ -421,6 +421,9 @@ def run_map(
         submitter.await_records()
         if isinstance(error.__cause__, RemoteTraceback):
             error.__traceback__ = None  # the cause has the remote traceback
+        raise
+    except KeyboardInterrupt:
+        submitter.cancel_after_ctrl_c()
         raise
     finally:
         submitter.scheduler.maps.forget(supply)

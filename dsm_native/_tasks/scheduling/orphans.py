@@ -17,7 +17,6 @@ from collections.abc import Collection, Iterable
 from posix import urandom
 from typing import Any
 
-from dsm_native._base.giving_up import find_given_up
 from dsm_native._base.lifetime.ending import has_lock, poll, set_lock
 from dsm_native._base.lifetime.unit import ORPHANS, UNITS
 from dsm_native._base.validation import OWN_REGIONS
@@ -69,14 +68,12 @@ class Orphans:
         self._records: dict[str, tuple[str, bytes]] = {}  # by the token, the key of each
 
     def add(self, token: str, futures: Iterable[Any]) -> None:
-        """Announce the unfinished futures of a task that returns, unless it has given them up."""
+        """Announce the unfinished futures of a task that returns."""
         if unfinished := [one for one in futures if not one.done()]:
-            is_given_up = find_given_up()
             with self._lock:
-                awaited = self.futures.setdefault(token, deque())
-                awaited.extend(one for one in unfinished if not is_given_up(one))
+                self.futures.setdefault(token, deque()).extend(unfinished)
                 set_lock(self._handle, _locate(token), True)
-                if awaited and token not in self._records:
+                if token not in self._records:
                     key = self._records[token] = token, urandom(8)
                     with contextlib.suppress(DSMError):  # the orphans run in a full store too
                         cached_region(self._handle, _RECORDS)[key] = os.getpid()

@@ -14,7 +14,6 @@ from concurrent.futures import CancelledError
 from posix import urandom
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.giving_up import note_inputs
 from dsm_native._base.lifetime.spare_nodes import remove_idle, with_added_nodes
 from dsm_native._base.notes import note_item
 from dsm_native._base.per_process import PerProcess
@@ -22,13 +21,13 @@ from dsm_native._base.workers.memory_limit import Limited, MemoryLimit
 from dsm_native._base.workers.task_settings import TaskSettings
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
-from dsm_native._native.ctrl_c import note_submission
 from dsm_native._native.tasks.mailbox import ERROR, ITEM_PICKLE, REFUSED, plain
 from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store import attached
 from dsm_native._store.health.detection import unpacked
 from dsm_native._tasks.scheduling.callbacks import Calls, is_in_callback
+from dsm_native._tasks.scheduling.ctrl_c import can_get_ctrl_c, cancel_cluster_work
 from dsm_native._tasks.scheduling.dependencies import Dependent, encode_others
 from dsm_native._tasks.scheduling.future import TaskFuture
 from dsm_native._tasks.scheduling.inputs import take_futures
@@ -132,7 +131,6 @@ class Submitter:
             if not sources:
                 scheduler.submit((task,), lane)
             else:
-                note_inputs(future, sources)
                 dependent = Dependent(task, sources, lane, self.settings.read_only_args)
                 scheduler.submit_dependent(dependent, sources)
         except BaseException:  # the caller gets no future, so nothing else could end the task
@@ -186,7 +184,6 @@ class Submitter:
 
     def check(self) -> None:
         """Raise if no task can be submitted."""
-        note_submission()
         if self.scheduler.foreign:
             with self._lock:
                 if self.scheduler.foreign:
@@ -198,6 +195,14 @@ class Submitter:
         self.scheduler.check_open()
         if with_added_nodes:
             remove_idle(self.scheduler._handle)
+
+    def wait_until(self, is_done: Callable[[], bool], timeout: float | None) -> bool:
+        """Wait as `Scheduler.wait_until` does, and cancel the work after Ctrl-C."""
+        try:
+            return self.scheduler.wait_until(is_done, timeout)
+        except KeyboardInterrupt:
+            self.cancel_after_ctrl_c()
+            raise
 
     def read_outcome(self, task: Outcome) -> tuple[bool, Any]:
         """Decode an answered task's outcome, as `Payloads.read` does."""
@@ -255,7 +260,7 @@ class Submitter:
                 self.scheduler.cancel(map_results, CancelledError())
         if wait:
             with contextlib.suppress(ClosedError):  # closing the cluster ended all tasks
-                self.scheduler.wait_until(self.is_idle, None)
+                self.wait_until(self.is_idle, None)
             self.await_records()
             self.callbacks.close()
 
@@ -263,6 +268,23 @@ class Submitter:
         """Cancel the tasks that have not started, and interrupt those that are running."""
         for receiver in [*self.futures, *self.maps]:
             self.scheduler.abandon(receiver)
+
+    def cancel_work(self) -> None:
+        """Like `abandon`, but the futures end as cancelled."""
+        futures = [] if self.scheduler.foreign else list(self.futures)
+        for future in futures:  # first, because an interrupted node starts its next task
+            future.cancel()
+        for map_results in list(self.maps):
+            self.scheduler.abandon(map_results)
+        for future in futures:
+            future.interrupt(force=True)
+
+    def cancel_after_ctrl_c(self) -> None:
+        """Cancel the work of the executor or cluster whose wait a `KeyboardInterrupt` leaves."""
+        if self in self.scheduler.submitters:
+            cancel_cluster_work(self.scheduler._handle)
+        elif self.at_exit and can_get_ctrl_c():
+            self.cancel_work()
 
     def keep_alive(self) -> None:
         """Keep this object alive until its maps have finished."""

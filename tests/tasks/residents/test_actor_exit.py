@@ -213,7 +213,7 @@ def test_later_output_does_not_overwrite_that_of_a_finalizer_in_a_file(tmp_path)
         (
             "",
             "busy = writer.hold_gil()\n    while 'is busy' not in cluster: pass\n"
-            "    with __import__('contextlib').suppress(TimeoutError): busy.result(0)",
+            "    cluster._close(waits=False)",
             (0.5, 999),
             "still runs",
         ),

@@ -135,9 +135,8 @@ def test_shared_result_survives_its_producer_and_the_cluster(cluster):
     eventually(lambda: producer.result() not in [one.pid for one in channels], "a new process")
     hold.set_result(None)
     assert later.result(WAIT_S) == 100_000
-    with pytest.raises(TimeoutError):
-        never.result(0)
-    cluster.close()
+    with pytest.raises(LookupError), cluster:
+        raise LookupError
     assert (source.result(0) == producer.result()).all()
     assert isinstance(never.exception(0), dsm.ClosedError)
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
+import sys
 
 import pytest
 from processes import eventually, run
@@ -22,23 +25,30 @@ def interrupt_submitter(pid):
     time.sleep(0.2)
     os.kill(pid, signal.SIGINT)
     time.sleep(600)
+def ignore_interrupts():
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    dsm.current().region("r")["ignores"] = True
+    time.sleep(600)
 def fan_out(_=None, depth=1):
     if depth > 1:
         dsm.current().submit(fan_out, None, depth - 1)
     else:
         save_all(dsm.current())
-def give_up(future):
-    try: future.result(0.01)
-    except TimeoutError: pass
+def time_out(future):
+    try: future.result(0)
+    except TimeoutError: return future
+def catch_ctrl_c(wait):
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try: signal.setitimer(signal.ITIMER_REAL, 0.3); wait()
+    except KeyboardInterrupt: pass
+def create_pool():
+    import dsm_native.mp
+    return dsm.mp.get_context('fork').ProcessPoolExecutor(1)
 def press_ctrl_c():
     try: os.kill(os.getpid(), signal.SIGINT); time.sleep(600)
     except KeyboardInterrupt: pass
 signal.signal(signal.SIGINT, signal.default_int_handler)
 cluster = dsm.open(sys.argv[1], nodes=1, stripes=16, linger=0)
-"""
-GIVE_UP = """
-try: cluster.submit(time.sleep, 600).result(0.01)
-except TimeoutError: pass
 """
 CHAIN = """
 def repeat(_):
@@ -69,7 +79,7 @@ threading.Thread(target=asyncio.run, args=(serve(),)).start()
         "with cluster: save_all(cluster); sys.exit()",
         "with dsm.Cluster(nodes=1) as owned: results = owned.executor().map(save, range(5))",
         "cluster.map(abs, [1]); atexit.register(save_all, cluster)",
-        GIVE_UP + "save_all(cluster)",
+        "time_out(save_all(cluster)[-1])",
         CHAIN,
         CHAIN + "cluster.close(); os._exit(0)",
         LATE_CALLBACK,
@@ -79,22 +89,27 @@ threading.Thread(target=asyncio.run, args=(serve(),)).start()
         "cluster.submit(fan_out, None, 3).result()",
         "with cluster: cluster.map(fan_out, [0])",
         "cluster.executor(max_tasks_per_child=1).submit(fan_out)",
-        "cluster.submit(abs, 1); press_ctrl_c(); save_all(cluster)",
-        "import dsm_native.mp; pool = dsm.mp.get_context('fork').ProcessPoolExecutor(1)\n"
-        "future = pool.submit(time.sleep, 0.5); save_all(pool); press_ctrl_c()\n"
-        "pool.shutdown() if future.done() else future.result()",
-        # Another task needs the input of the one that is given up.
-        "shared = cluster.submit(time.sleep, 0.2); give_up(cluster.submit(str, shared))\n"
-        "cluster.submit(lambda _: [*map(save, range(5))], shared)",
+        "cluster.submit(lambda: time_out(save_all(dsm.current())[-1]) and 0).result()",
+        "save_all(cluster); press_ctrl_c()",
+        "save_all(cluster)\ntry: raise KeyboardInterrupt\nexcept BaseException: cluster.close()",
+        "save_all(pool := create_pool()); press_ctrl_c()",
+        # Ctrl-C in a wait spares the tasks of other executors, and later ones.
+        "future = cluster.executor().submit(time.sleep, 600); save_all(cluster)\n"
+        "catch_ctrl_c(future.result)",
+        "catch_ctrl_c(cluster.submit(time.sleep, 600).result); save_all(cluster)",
+        "future = cluster.submit(ignore_interrupts)\n"
+        "while 'ignores' not in cluster.region('r'): time.sleep(0.01)\n"
+        "future.interrupt(); save_all(cluster)",
         # The callback of a task submits to an executor, in either order of their imports.
         "import dsm_native.mp; future = cluster.submit(time.sleep, 0.2)\n"
-        "pool = dsm.mp.get_context('fork').ProcessPoolExecutor(1); pool.submit(int).result()\n"
+        "pool = create_pool(); pool.submit(int).result()\n"
         "future.add_done_callback(lambda _: save_all(pool))",
     ],
 )
 def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
     done = run(PROGRAM + ending, name, str(tmp_path))
-    assert (done.returncode, done.stderr, len(os.listdir(tmp_path))) == (0, "", 5)
+    errors = [line for line in done.stderr.splitlines() if "the exit waits for" not in line]
+    assert (done.returncode, errors, len(os.listdir(tmp_path))) == (0, [], 5)
 
 
 @pytest.mark.parametrize(
@@ -105,18 +120,17 @@ def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
         "with cluster: cluster.submit(time.sleep, 600); save_all(cluster); sys.exit(1)",
         "cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster)",
         "cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster); cluster.close()",
-        GIVE_UP,
-        "give_up(cluster.submit(save, cluster.submit(str, cluster.submit(time.sleep, 600))))",
-        "give_up(last := cluster.submit(save, cluster.submit(time.sleep, 600))); last.cancel()",
-        "first, second = (cluster.submit(time.sleep, 600) for _ in 'ab')\n"
-        "cluster.submit(max, first, second); give_up(first)",
-        "cluster.submit(lambda: give_up(dsm.current().submit(time.sleep, 600))).result()",
-        "cluster.submit(time.sleep, 600); save_all(cluster); press_ctrl_c(); sys.exit(1)",
-        "with cluster: cluster.submit(time.sleep, 600); press_ctrl_c(); sys.exit()",
-        "future = cluster.submit(interrupt_submitter, os.getpid()); save_all(cluster)\n"
-        "signal.signal(signal.SIGINT, lambda *_: sys.exit(1)); future.result()",
-        "import dsm_native.mp; pool = dsm.mp.get_context('fork').ProcessPoolExecutor(1)\n"
-        "pool.submit(time.sleep, 600); save_all(pool); press_ctrl_c()",
+        "future = cluster.submit(time.sleep, 600); save_all(cluster)\n"
+        "save_all(cluster.executor()); catch_ctrl_c(future.result)",
+        "future = (pool := cluster.executor()).submit(time.sleep, 600)\n"
+        "save_all(pool); catch_ctrl_c(future.exception)",
+        "cluster.executor().submit(time.sleep, 600); save_all(cluster)\n"
+        "catch_ctrl_c(lambda: cluster.map(abs, [1]))",
+        "results = (pool := cluster.executor()).map(time.sleep, [600])\n"
+        "save_all(pool); catch_ctrl_c(results.__next__)",
+        "future = (pool := create_pool()).submit(time.sleep, 600)\n"
+        "save_all(pool); catch_ctrl_c(future.result)",
+        "(pool := create_pool()).submit(time.sleep, 600); save_all(pool); raise KeyboardInterrupt",
     ],
 )
 def test_other_endings_do_not_wait(name, tmp_path, ending):
@@ -146,18 +160,18 @@ def test_ending_reports_the_subtasks_of_a_killed_worker(name, tmp_path, ending, 
     assert (done.returncode, (done.stderr if status else done.stdout).count(report)) == (status, 1)
 
 
-def test_exit_follows_ctrl_c_behind_the_handler_of_polars(name, tmp_path):
-    pytest.importorskip("polars")
-    ending = "import polars; cluster.submit(time.sleep, 600); save_all(cluster); press_ctrl_c()"
-    run(PROGRAM + ending, name, str(tmp_path))
-    assert not os.listdir(tmp_path)
-
-
 ACTOR = """
 class Saver:
     save, sleep = staticmethod(save), staticmethod(time.sleep)
     def crash(self): os._exit(1)
     def interrupt(self, pid): interrupt_submitter(pid)
+    def save_five(self):
+        time.sleep(1.2)  # longer than a stop lets it run
+        [*map(save, range(5))]
+def cancel_running(actor, method="save_five", *args):
+    future = getattr(actor, method)(*args)
+    while not (future.running() or future.done()): time.sleep(0.01)
+    assert not future.cancel()
 def queue_saves(actor):
     return [actor.save(number) for number in range(5)]
 """
@@ -174,7 +188,9 @@ def queue_saves(actor):
         "one = cluster.actor(Saver); [one.save(cluster.submit(abs, n)) for n in range(5)]",
         "cluster.actor(Saver).sleep(0.1).add_done_callback(lambda _: [*map(save, range(5))])",
         "one = cluster.actor(Saver, restart=True); one.crash(); queue_saves(one)",
-        "give_up(cluster.actor(Saver).sleep(600)); queue_saves(cluster.actor(Saver))",
+        "time_out(queue_saves(cluster.actor(Saver))[0]); press_ctrl_c()",
+        "cancel_running(cluster.actor(Saver, restart=True))",
+        "cancel_running(cluster.actor(Saver, name='saver'))",
     ],
 )
 def test_normal_ending_finishes_the_calls_of_actors(name, tmp_path, ending):
@@ -188,18 +204,38 @@ def test_normal_ending_finishes_the_calls_of_actors(name, tmp_path, ending):
     [
         "one.sleep(600); queue_saves(one); 1 / 0",
         "one.sleep(600); queue_saves(one); cluster.stop_actor(one)",
-        "give_up(one.sleep(600)); queue_saves(one)",
-        "give_up(task := cluster.submit(time.sleep, 600)); one.save(task)",
+        "one.sleep(600); catch_ctrl_c(queue_saves(one)[0].result)",
         "one.interrupt(os.getpid()); queue_saves(one)",
-        "give_up(one.save(cluster.submit(time.sleep, 600)))",
-        "give_up(cluster.submit(save, one.sleep(600)))",
-        "give_up(one.sleep(600)); cluster.submit(save, one.sleep(0))",
-        "one.sleep(600); queue_saves(one); press_ctrl_c()",
+        "one.sleep(600); queue_saves(one); catch_ctrl_c(cluster.submit(time.sleep, 600).result)",
+        "cluster.submit(time.sleep, 600); catch_ctrl_c(one.sleep(600).result)",
+        "cancel_running(cluster.actor(Saver, name='saver', restart=True), 'sleep', 600)",
     ],
 )
 def test_other_endings_do_not_wait_for_an_actor(name, tmp_path, ending):
     run(f"{PROGRAM}{ACTOR}one = cluster.actor(Saver)\n{ending}", name, str(tmp_path))
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("ending", "work"),
+    [
+        ("cluster.submit(time.sleep, 600); save_all(cluster)", "6 tasks of cluster"),
+        ("(one := cluster.actor(Saver)).sleep(600); queue_saves(one)", "6 actor calls (Saver.save"),
+        ("(pool := create_pool()).submit(time.sleep, 600); save_all(pool)", "6 calls of a Process"),
+        ("atexit.register(cluster.submit, time.sleep, 600); cluster.map(abs, [1])", "1 task of"),
+    ],
+)
+def test_slow_exit_names_its_work_and_fails_after_ctrl_c(name, tmp_path, ending, work):
+    program = f"{PROGRAM}{ACTOR}dsm._base.exit_steps.QUIET_S = 0\n{ending}"
+    command = [sys.executable, "-c", program, name, str(tmp_path)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert f"the exit waits for {work}" in process.stderr.readline()
+            process.send_signal(signal.SIGINT)
+            process.communicate(timeout=60)
+        finally:
+            process.kill()
+    assert (process.returncode, os.listdir(tmp_path)) == (1, [])
 
 
 def test_exit_leaves_its_call_to_a_named_actor_that_stays(name, tmp_path):

@@ -26,7 +26,12 @@ def others(pool, over):
         pool.submit(abs, -1).add_done_callback(lambda _: told.set())
         if not told.wait(20):
             problems.append("callback")
-        if pool.submit(abs, -7).result(20) != 7 or list(pool.map(abs, [-1, -2])) != [1, 2]:
+        try:
+            if pool.submit(abs, -7).result(20) != 7 or list(pool.map(abs, [-1, -2])) != [1, 2]:
+                problems.append("result")
+        except (futures.CancelledError, KeyboardInterrupt):  # Ctrl-C cancels the executor's work
+            pass
+        except TimeoutError:
             problems.append("result")
 
 def until_interrupted(step):
