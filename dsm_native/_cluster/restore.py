@@ -27,7 +27,7 @@ from dsm_native._native.regions.reader import LEVELS
 from dsm_native._native.replication.anti_entropy import DEFAULT_INTERVAL_US, set_interval
 from dsm_native._native.replication.groups import GROUP_SIZE_MAX, open_group, remake_copies
 from dsm_native._native.replication.replica_reader import ReplicaReader
-from dsm_native._store.cache.contents import ENTRIES
+from dsm_native._store.cache.contents import ENTRIES, Entries
 from dsm_native._store.cache.restoring import allow_eviction, resume_caches
 from dsm_native._store.checkpoints.chain import each_opened, numbers_of, opened
 from dsm_native._store.checkpoints.directory import path_of
@@ -53,7 +53,12 @@ from dsm_native._store.checkpoints.frames import (
 from dsm_native._store.checkpoints.live_objects import LiveObjects
 from dsm_native._store.checkpoints.losses import read_losses
 from dsm_native._store.checkpoints.pending import find_pending, identify_base
-from dsm_native._store.checkpoints.permits import is_permit_valid, name_permit
+from dsm_native._store.checkpoints.permits import (
+    describe_doubt,
+    is_in_doubt,
+    is_obsolete,
+    name_permit,
+)
 from dsm_native._store.checkpoints.read_ahead import HELD_PARTS, read_ahead
 from dsm_native._store.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native._store.checkpoints.set_aside import record_source
@@ -103,6 +108,7 @@ class Loader:
         self._end: Any = None  # the newest file's last frame
         self._caches: dict[int, tuple[bool, bool, float]] = {}  # see `Reloader.add_cache`
         self._permits: dict[str, str] = {}  # see `resume_caches`
+        self._doubtful: list[str] = []  # the caches whose values are in doubt
         self._shift = 0.0  # seconds to add to a saved time of the monotonic clock
         self._saved_at = 0.0
         if "monotonic" in self.header:
@@ -147,6 +153,7 @@ class Loader:
         if "monotonic" in self.header:  # else it holds no caches
             ready = self._caches.keys()
             resume_caches(handle, self._shift, self.header["format"], ready, self._permits)
+            self._refuse_doubtful()
         if self.header["format"] >= 3:
             self._resume_work(self._readers[0])
         for stripe, unnamed in self._losses.items():  # or lost keys would appear to be absent
@@ -258,21 +265,22 @@ class Loader:
             self._reloader.add_cache(number, *settings)
 
     def _admit_region(self, reader: FrameReader, entry: Any) -> bool:
-        """Return False for a write-back cache whose backing store may have newer values."""
+        """Return False for a write-back cache whose backing store has its values, or newer ones."""
         if "flushed" not in entry:
             return True
         cache = entry["name"].removeprefix(ENTRIES)
-        self._permits[cache] = name_permit(str(reader.name), reader.file, cache)
-        if entry["flushed"]:
+        permit = self._permits[cache] = name_permit(str(reader.name), reader.file, cache)
+        if entry["flushed"] or is_obsolete(permit):
             return False
-        if not (is_valid := is_permit_valid(self._permits[cache])):
-            warn(
-                "the unsaved values of write-back cache %r were not restored from %s, because its "
-                "backing store may have newer ones; only the newest checkpoint in the cluster's "
-                "own directory restores them, unless it was copied or moved",
-                cache, reader.name,
-            )  # fmt: skip
-        return is_valid
+        if is_in_doubt(permit):
+            self._doubtful.append(cache)
+        return True
+
+    def _refuse_doubtful(self) -> None:
+        """A cache that has missed its flush may still have no unsaved value."""
+        counts = {name: Entries(self._handle, name)._dirty_count() for name in self._doubtful}
+        if counts := {name: count for name, count in counts.items() if count}:
+            raise describe_doubt(str(self._readers[0].name), counts)
 
     def _create_replicated(
         self, reader: FrameReader, entry: Any, name: str, replicas: int, pickles: bool
@@ -350,7 +358,8 @@ def restore(
         CorruptError: If the checkpoint is corrupt. The message names the file and the offset.
         NewerFormatError: If a newer release wrote the checkpoint.
         StoreFullError: If the data does not fit. The message gives its size and the limit.
-        UsageError: If a setting is invalid, or the directory holds no checkpoint.
+        UsageError: If a setting is invalid, or the directory holds no checkpoint. Also if it has
+            values of a write-back cache that may be outdated. `dsm unsaved` decides about those.
     """
     keywords = {
         "virtual_nodes": virtual_nodes,

@@ -269,10 +269,12 @@ class WriteBackCache(Cache[Key, Value]):
     def _save_all(self, end: float) -> _Unsaved:
         """Save all dirty entries with the saving lock held. This answers a checkpoint's request."""
         token = checkpoints.start_flush(self._handle, self.name)
+        superseded = checkpoints.list_committed(self._handle, self.name)
         unsaved = self._save(self._dirty_tickets(), end)
         checkpoints.finish_flush(self._handle, self.name, token, not unsaved.count)
         if not unsaved.count:  # other programs may change the saved rows
             self._checkpoint_if_exposed()
+            checkpoints.retire(self._handle, self.name, superseded)
         return unsaved
 
     def _save(self, tickets: list[int], end: float = math.inf) -> _Unsaved:

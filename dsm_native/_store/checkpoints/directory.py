@@ -4,6 +4,7 @@
     00000008.delta    the changes since the previous checkpoint
     00000008.json     the manifest: the files of checkpoint 8, oldest first, with their sizes
     *.unsaved         the permits of write-back caches (permits.py)
+    *.obsolete        marks of their values that a restore must skip
     lock              locked with flock by the one process that writes to the directory
 
 A checkpoint is written under a new name and synced. Renaming its manifest commits it. The files of

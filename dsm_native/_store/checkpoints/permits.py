@@ -1,8 +1,14 @@
-"""The files that let a restore load the unsaved values of a write-back cache.
+"""The files that tell a restore what to do with the unsaved values of a write-back cache.
 
-A *permit* is beside the checkpoint's newest file. Its name depends on that file's identity, so it
-never applies to another checkpoint. It records its own path, inode and time of creation, because a
-copy would outlast its withdrawal. Any process may withdraw one, without the directory's lock.
+They are beside the checkpoint's newest file. Their names depend on that file's identity, so they
+never apply to another checkpoint.
+
+    FILE.HASH.unsaved   A *permit* to load the values. It records its own path, inode and time of
+                        creation, because a copy would outlast its withdrawal.
+    FILE.HASH.obsolete  The values must be skipped. That stays true, so a copy is valid too.
+
+With neither, the values are *in doubt*: a restore raises until `dsm unsaved` has created one. Any
+process may withdraw a permit or mark values as obsolete, without the directory's lock.
 """
 
 from __future__ import annotations
@@ -10,12 +16,14 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shlex
 from _io import open  # noqa: A004 - tests replace the built-in name
 
 from dsm_native._native.arrays.files import read_birth_time
 from dsm_native._native.checkpoints.frames import hash64
+from dsm_native.exceptions import UsageError
 
-PERMIT = re.compile(r"(.+)\.[0-9a-f]{16}\.unsaved")  # the group is the checkpoint file
+PERMIT = re.compile(r"(.+)\.[0-9a-f]{16}\.(?:unsaved|obsolete)")  # the group is the checkpoint file
 
 
 def name_permit(file: str, identity: int, cache: str) -> str:
@@ -24,8 +32,26 @@ def name_permit(file: str, identity: int, cache: str) -> str:
     return f"{os.path.realpath(file)}.{hash64(key):016x}.unsaved"
 
 
+def _name_mark(permit: str) -> str:
+    return permit.removesuffix("unsaved") + "obsolete"
+
+
+def name_file(permit: str) -> str:
+    """Return the checkpoint file to which a permit belongs."""
+    return permit.rsplit(".", 2)[0]
+
+
 def _identify(permit: str) -> bytes:
     return os.fsencode(f"{os.stat(permit).st_ino} {read_birth_time(permit)} {permit}")
+
+
+def _sync_folder(permit: str) -> None:
+    with contextlib.suppress(OSError):  # not every file system supports it
+        folder = os.open(os.path.dirname(permit), os.O_DIRECTORY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
 
 
 def create_permit(permit: str) -> None:
@@ -36,19 +62,49 @@ def create_permit(permit: str) -> None:
         os.fsync(file.fileno())
 
 
-def is_permit_valid(permit: str) -> bool:
-    """Return whether a permit exists and is no copy."""
-    with contextlib.suppress(OSError), open(permit, "rb") as file:
-        return file.read() == _identify(permit)
-    return False
+def renew_permit(permit: str) -> None:
+    """Replace a permit that is missing or invalid."""
+    withdraw_permit(permit)
+    create_permit(permit)
+    _sync_folder(permit)
 
 
 def withdraw_permit(permit: str) -> None:
     """Remove a permit durably, if it exists. That needs no free space."""
     with contextlib.suppress(OSError):
         os.unlink(permit)
-        folder = os.open(os.path.dirname(permit), os.O_DIRECTORY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        _sync_folder(permit)
+
+
+def mark_obsolete(permit: str) -> None:
+    """Have restores skip the values. The file is empty, so most full disks accept it."""
+    os.close(os.open(_name_mark(permit), os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644))
+    _sync_folder(permit)
+
+
+def is_obsolete(permit: str) -> bool:
+    """Return whether restores must skip the values."""
+    return os.path.exists(_name_mark(permit))
+
+
+def is_in_doubt(permit: str) -> bool:
+    """Return whether the values are not obsolete, and their permit is missing or is a copy."""
+    with contextlib.suppress(OSError), open(permit, "rb") as file:
+        if file.read() == _identify(permit):
+            return False
+    return not is_obsolete(permit)
+
+
+def describe_doubt(file: str, counts: dict[str, int]) -> UsageError:
+    """Return the error for the numbers of values in doubt, by the names of their caches."""
+    values = " and ".join(f"{count} of write-back cache {name!r}" for name, count in counts.items())
+    path, step = shlex.quote(os.path.abspath(file)), ""
+    if not os.path.isfile(file):
+        path, step = "FILE", "Write the stream to a FILE, and restore that. "
+    return UsageError(
+        f"cannot restore {file}: it has unsaved values ({values}), and their backing store may "
+        "have newer ones. The checkpoint was copied or moved, or the cache has tried to save "
+        f"since. Nothing was changed. {step}To write the values to the backing store, run "
+        f"`dsm unsaved {path} --apply`. To drop them, run `dsm unsaved {path} --discard`. Then "
+        "start again"
+    )

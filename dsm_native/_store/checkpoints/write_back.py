@@ -1,7 +1,8 @@
 """Keeps a restore from writing an old value of a write-back cache over a newer one in its store.
 
 A restore loads a cache's dirty entries only with a valid permit (permits.py), and each permit is
-withdrawn before the backing store can get a newer value.
+withdrawn before the backing store can get a newer value. The entries are then in doubt, and a
+restore raises, until a complete flush has made them obsolete.
 
 1. A checkpoint first asks each cache's users to flush it. If they succeed, the cache is *flushed*:
    its dirty entries are concurrent with the checkpoint, and a restore skips them. The checkpoint
@@ -41,7 +42,13 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.hooks import resolve
 from dsm_native._native.lifetime import limits
-from dsm_native._store.checkpoints.permits import create_permit, name_permit, withdraw_permit
+from dsm_native._store.checkpoints.permits import (
+    create_permit,
+    mark_obsolete,
+    name_file,
+    name_permit,
+    withdraw_permit,
+)
 from dsm_native._store.regions.hidden import cached_region, versioned
 from dsm_native.exceptions import (
     CorruptError,
@@ -59,6 +66,7 @@ ANSWER_S = 3.0  # each user of a cache checks for requests at least once a secon
 TAKEN, FLUSHED, EXEMPT = "taken", "flushed", "exempt"
 _STATES = OWN_REGIONS + "write-back"  # the name of a cache -> the state of its flush
 _PERMITS = "\0permits:"  # followed by the name of a cache, as a key of that region
+_WITHDRAWN = "\0withdrawn:"  # likewise, for the permits whose values are in doubt
 _POLL_S = 0.002
 # By the name of a cache: has this process's saver check for requests at once.
 WAKERS: HandleSlot[Callable[[], None]] = HandleSlot()
@@ -92,10 +100,10 @@ def _delete(handle: Handle, key: str, if_version: int | None = None) -> bool:
 # ---- the process that takes a checkpoint --------------------------------------------------------
 
 
-def _change_permits(handle: Handle, name: str, change: Callable[[set[bytes]], set[bytes]]) -> bool:
-    """Replace the list of a cache's permits atomically. Return False if it cannot be stored."""
+def _change_permits(handle: Handle, key: str, change: Callable[[set[bytes]], set[bytes]]) -> bool:
+    """Replace a list of permits atomically. Return False if it cannot be stored."""
     while True:
-        paths, version = _read(handle, key := _PERMITS + name)
+        paths, version = _read(handle, key)
         if changed := change({*(paths or ())}):
             if _write(handle, key, tuple(changed), version):
                 return True
@@ -210,7 +218,7 @@ def setting_point(
             flushed[cache.name] = False
             _request(handle, [cache], False)  # or the next checkpoint would skip those entries
         elif flushed.get(cache.name):
-            withdraw(handle, cache.name, (os.fsencode(permits[cache.name]),))
+            _unlist(handle, cache.name, (os.fsencode(permits[cache.name]),))
 
 
 def save_skipped(handle: Handle, flushed: dict[str, bool]) -> None:
@@ -228,7 +236,7 @@ def expose(handle: Handle, name: str, permit: str) -> None:
     def add(paths: set[bytes]) -> set[bytes]:
         return {*filter(os.path.exists, paths), os.fsencode(permit)}
 
-    if not _change_permits(handle, name, add):
+    if not _change_permits(handle, _PERMITS + name, add):
         withdraw_permit(permit)
 
 
@@ -250,11 +258,39 @@ def list_permits(handle: Handle, name: str) -> tuple[bytes, ...]:
     return paths if paths and _read(handle, name)[0] != EXEMPT else ()
 
 
-def withdraw(handle: Handle, name: str, permits: tuple[bytes, ...]) -> None:
-    """Withdraw some permits of a cache."""
+def _unlist(handle: Handle, name: str, permits: tuple[bytes, ...]) -> None:
     for permit in permits:
         withdraw_permit(os.fsdecode(permit))
-    _change_permits(handle, name, lambda paths: paths.difference(permits))
+    _change_permits(handle, _PERMITS + name, lambda paths: paths.difference(permits))
+
+
+def _has_file(permit: bytes) -> bool:
+    return os.path.exists(name_file(os.fsdecode(permit)))
+
+
+def withdraw(handle: Handle, name: str, permits: tuple[bytes, ...]) -> None:
+    """Withdraw some permits of a cache, which leaves their values in doubt."""
+    _unlist(handle, name, permits)
+    _change_permits(handle, _WITHDRAWN + name, lambda old: {*filter(_has_file, {*old, *permits})})
+
+
+def list_committed(handle: Handle, name: str) -> set[bytes]:
+    """Return the permits, valid or withdrawn, whose values a flush that starts now supersedes."""
+
+    def is_committed(permit: bytes) -> bool:
+        return os.path.exists(os.path.splitext(name_file(os.fsdecode(permit)))[0] + ".json")
+
+    withdrawn = _read(handle, _WITHDRAWN + name)[0] or ()
+    return {*filter(is_committed, (*list_permits(handle, name), *withdrawn))}
+
+
+def retire(handle: Handle, name: str, permits: set[bytes]) -> None:
+    """After a complete flush, mark the values of an earlier `list_committed` as obsolete."""
+    for permit in filter(_has_file, permits):
+        with contextlib.suppress(OSError):  # they stay in doubt
+            mark_obsolete(os.fsdecode(permit))
+    if permits:
+        _change_permits(handle, _WITHDRAWN + name, lambda old: old - permits)
 
 
 def is_requested(handle: Handle, name: str) -> bool:

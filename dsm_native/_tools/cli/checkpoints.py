@@ -1,4 +1,4 @@
-"""`dsm checkpoint` and `dsm restore`: save a running cluster, and start one from the result."""
+"""`dsm checkpoint`, `dsm restore` and `dsm unsaved`: save a cluster, and start from the result."""
 
 from __future__ import annotations
 
@@ -41,8 +41,40 @@ def restore(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _list_doubtful(path: str) -> dict[str, str]:
+    """Return the permits whose values are in doubt, by the names of their caches."""
+    from dsm_native._store.cache.contents import ENTRIES
+    from dsm_native._store.checkpoints.chain import opened
+    from dsm_native._store.checkpoints.frames import REGIONS, begin_of
+    from dsm_native._store.checkpoints.pending import find_pending
+    from dsm_native._store.checkpoints.permits import is_in_doubt, name_permit
+
+    with opened(find_pending(path) or path) as (reader, *_):
+        begin_of(reader)
+        tables = [reader.text(frame) for frame in reader.all() if frame.kind == REGIONS]
+    regions = [one["name"] for table in tables for one in table if one.get("flushed") is False]
+    caches = [region.removeprefix(ENTRIES) for region in regions]
+    permits = {cache: name_permit(reader.name, reader.file, cache) for cache in caches}
+    return {cache: permit for cache, permit in permits.items() if is_in_doubt(permit)}
+
+
+def unsaved(arguments: argparse.Namespace) -> int:
+    """Decide whether a start loads the write-back values that a checkpoint has in doubt."""
+    from dsm_native._store.checkpoints.directory import path_of
+    from dsm_native._store.checkpoints.permits import mark_obsolete, renew_permit
+
+    permits = _list_doubtful(path_of(arguments.path))
+    for permit in permits.values():
+        (renew_permit if arguments.apply else mark_obsolete)(permit)
+    action = "applies" if arguments.apply else "discards"
+    lines = [f"the next start {action} the unsaved values of cache {name!r}" for name in permits]
+    result = {"applied" if arguments.apply else "discarded": [*permits]}
+    emit(arguments, result, lines or [f"{arguments.path} has no unsaved values in doubt"])
+    return 0
+
+
 def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
-    """Add both commands to the parser of `dsm`."""
+    """Add the commands to the parser of `dsm`."""
     saving = commands.add_parser(
         "checkpoint", parents=[common], help="save a running cluster to a directory"
     )
@@ -66,3 +98,14 @@ def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
         help="use an earlier checkpoint if the newest one is corrupt",
     )
     loading.set_defaults(run=restore)
+
+    deciding = commands.add_parser(
+        "unsaved", parents=[common], help="apply or discard the write-back values of a checkpoint"
+    )
+    deciding.add_argument("path", help="a checkpoint directory or file")
+    choice = deciding.add_mutually_exclusive_group(required=True)
+    choice.add_argument(
+        "--apply", action="store_true", help="the next start writes them to the backing store"
+    )
+    choice.add_argument("--discard", action="store_true", help="the next start drops them")
+    deciding.set_defaults(run=unsaved)

@@ -8,6 +8,8 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
+import shlex
 import shutil
 import threading
 from pathlib import Path
@@ -20,6 +22,7 @@ import dsm_native as dsm
 from dsm_native._store.cache import write_back
 from dsm_native._store.checkpoints import checkpoint, schedule
 from dsm_native._store.checkpoints import write_back as checkpoints
+from dsm_native.cli import main
 
 
 class Database:
@@ -87,6 +90,16 @@ def recover(restored, rows):
     with restored:
         open_cache(restored, database := Database(rows)).flush()
     return database.rows
+
+
+def decide(start, choice):
+    """Run one of the commands that a refused start names, and start again."""
+    for _ in range(2):  # a refusal changes nothing
+        with pytest.raises(dsm.UsageError, match="of write-back cache 'balances'") as refusal:
+            start()
+    (command,) = re.findall(f"`dsm (unsaved [^`]+ --{choice})`", str(refusal.value))
+    assert main(shlex.split(command)) == 0
+    return start()
 
 
 def fill_disk(*_arguments, **_options):
@@ -158,7 +171,7 @@ def test_explicit_checkpoint_raises_while_a_value_cannot_be_saved(tmp_path, kind
 
 
 @pytest.mark.parametrize("kind", ["copy", "links", "move", "copy in place", "stream", "previous"])
-def test_backup_of_an_outage_overwrites_no_newer_value(service, tmp_path, caplog, kind):
+def test_backup_of_an_outage_overwrites_no_newer_value(service, tmp_path, kind):
     refuse(cache := open_cache(service, database := Database()), database, ada=100)
     schedule.save_if_scheduled(service._handle, final=False, flushes=False)
     folder, source = locate(service), tmp_path / "backup"
@@ -176,8 +189,51 @@ def test_backup_of_an_outage_overwrites_no_newer_value(service, tmp_path, caplog
         source = io.BytesIO((source / newest).read_bytes())
     elif kind in ("copy in place", "previous"):
         source = folder / newest
-    assert recover(dsm.restore(source), database.rows) == {"ada": 250}
-    assert "cache 'balances' were not restored" in caplog.text
+    if kind == "stream":
+        with pytest.raises(dsm.UsageError, match="Write the stream to a FILE"):
+            dsm.restore(source)
+    elif kind in ("copy in place", "previous"):  # the flush has marked its values as obsolete
+        assert recover(dsm.restore(source), database.rows) == {"ada": 250}
+    else:
+        restored = decide(lambda: dsm.restore(source), "discard")
+        assert recover(restored, database.rows) == {"ada": 250}
+
+
+@pytest.mark.usefixtures("_no_savers")
+@pytest.mark.parametrize("cause", ["move", "full disk"])
+@pytest.mark.parametrize(("choice", "rows"), [("apply", {"ada": 100}), ("discard", {})])
+def test_start_leaves_values_in_doubt_to_the_operator(service, name, tmp_path, cause, choice, rows):
+    service["kept"], folder = 1, tmp_path / "data"
+    refuse(cache := open_cache(service, database := Database()), database, ada=100)
+    save_periodically(service)
+    if cause == "full disk":
+        with mock.patch.object(schedule, "save_if_scheduled", fill_disk):
+            refuse(cache, database, bob=1)
+    service._handle.stop()
+    service._handle.unlink()
+    service.close()
+    if cause == "move":
+        folder = folder.rename(tmp_path / "moved data")
+    second = decide(lambda: dsm.open(name, data_dir=folder), choice)
+    assert (second["kept"], recover(second, {})) == (1, rows)
+    assert recover(dsm.open(name, data_dir=folder), {}) == {}
+
+
+def test_copy_needs_no_decision_if_a_missed_flush_has_left_no_value(service, tmp_path):
+    open_cache(service, Database())
+    with mock.patch.object(checkpoints, "list_flushed", return_value={"balances": False}):
+        schedule.save_if_scheduled(service._handle, final=False, flushes=False)
+    assert recover(dsm.restore(shutil.copytree(locate(service), tmp_path / "copy")), {}) == {}
+
+
+@pytest.mark.usefixtures("_no_savers")
+def test_command_takes_a_directory_and_spares_values_that_are_not_in_doubt(service, capsys):
+    refuse(open_cache(service, database := Database()), database, ada=100)
+    save_periodically(service)
+    assert main(["unsaved", str(locate(service)), "--discard"]) == 0
+    assert "no unsaved values in doubt" in capsys.readouterr().out
+    assert recover(crash(service), {}) == {"ada": 100}
+    database.is_down = False
 
 
 @pytest.mark.usefixtures("_no_savers")
@@ -238,7 +294,7 @@ def test_permit_without_a_successor_lasts_until_a_save_succeeds(service, monkeyp
         database.is_down, database.locked = False, {"bob"}
         with pytest.raises(dsm.DSMError, match="1 values"):
             cache.flush()
-        after_save, database.locked = crash(service), set()
+        after_save, database.locked = decide(lambda: crash(service), "discard"), set()
         assert recover(during_outage, {}) == {"ada": 100, "bob": 1}
         assert recover(after_save, {"ada": 250}) == {"ada": 250}  # as another program has written
 
