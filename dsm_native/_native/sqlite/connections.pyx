@@ -20,8 +20,8 @@ from libc.errno cimport EACCES, EAGAIN, EINVAL, errno
 from libc.stdio cimport SEEK_SET
 from libc.stdlib cimport atoi
 from libc.string cimport memcmp, memset
-from posix.fcntl cimport F_RDLCK, F_SETLK, F_UNLCK, fcntl, flock
-from posix.unistd cimport pread, usleep
+from posix.fcntl cimport F_RDLCK, F_SETLK, F_UNLCK, F_WRLCK, fcntl, flock
+from posix.unistd cimport getpid, pread, usleep
 
 import marshal
 import os
@@ -39,7 +39,7 @@ from dsm_native._native.forks import call_in_child
 from dsm_native.exceptions import ForkedError, UsageError
 
 cdef extern from "Python.h":
-    enum: F_OFD_SETLK, F_OFD_SETLKW
+    enum: F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW
     bytes PyUnicode_EncodeFSDefault(object text)
     unsigned long PyThread_get_thread_ident() noexcept nogil
 
@@ -102,7 +102,8 @@ cdef class _Link:
 
     cdef Pool pool
     cdef object connection, cursor
-    cdef _Guard guard  # None for a writable file on a network
+    cdef _Guard guard  # None if the file is gone
+    cdef bint has_read_lock  # whether the guard has started a read for it
     cdef bint is_read_only  # whether this process lacks write access to the file or its directory
     cdef bint has_log  # whether the file uses a write-ahead log, which the guard has locked
     # A reader that cannot create the log or its index reads the file alone. The guard would retain
@@ -123,6 +124,8 @@ cdef int connect(_Link link, str name) except -1:
 cdef int guard_log(_Link link, bint writes) except -1:
     """Lock the log if the file has one. Another connection can switch to a log at any time."""
     cdef str path = link.pool.path
+    if not (link.pool.is_local or link.is_read_only):  # its setup removes the log
+        return 0
     if link.has_log or link.guard is None or not link.guard.lock_log():
         return 0
     is_stale = link.pool.is_local and link.guard.has_removed_index()
@@ -144,9 +147,39 @@ cdef int guard_log(_Link link, bint writes) except -1:
     return 0
 
 
+cdef int start_read(_Link link) except -1:
+    """With a rollback journal, take the readers' lock unless SQLite is known to do so."""
+    cdef _Guard guard = link.guard
+    if not (link.has_log or guard is None or guard.is_trusted or guard.is_logged()):
+        guard.start_read()
+        link.has_read_lock = True
+    return 0
+
+
+cdef int end_read(_Link link) except -1:
+    if link.has_read_lock:
+        link.has_read_lock = False
+        link.guard.end_read()
+    return 0
+
+
+cdef int refuse_blocked_write(_Link link) except -1:
+    """Raise if a connection of this process has a lock, or has inherited one.
+
+    The write would fail too, and leave a lock that only the end of that connection releases.
+    """
+    if link.has_read_lock:
+        link.cursor.execute("PRAGMA schema_version").fetchall()
+        end_read(link)
+        if not link.guard.is_trusted:
+            raise create_busy_error()
+    return 0
+
+
 cdef int close_link(_Link link) except -1:
     cdef _Guard guard = link.guard
     link.cursor.close()
+    end_read(link)
     if guard is not None:
         link.guard = None
         leave_guard(guard)
@@ -241,12 +274,14 @@ cdef class Pool:
             if is_new:
                 folder = self.path.rpartition("/")[0] + "/"
                 link.is_read_only = not (is_writable(self.path) and is_writable(folder))
-                if self.is_local or link.is_read_only:
-                    link.guard = join_guard(self.path)
+                link.guard = join_guard(self.path)
             guard_log(link, writes)
+            start_read(link)
             if is_new and not link.skips_log:
                 for statement in self.setup:
                     link.cursor.execute(statement).fetchall()
+            if writes:
+                refuse_blocked_write(link)
         except BaseException:
             close_link(link)
             self.mark_free(link)
@@ -289,6 +324,7 @@ cdef class Pool:
                 link.cursor.close()
                 link.cursor = link.connection.cursor()
                 link.connection.rollback()
+            end_read(link)
             idle.append(link)
         except BaseException:
             close_link(link)

@@ -1,4 +1,4 @@
-# Part of connections.pyx: keeps a write-ahead log in place while a store uses it.
+# Part of connections.pyx: repeats the file locks that SQLite may lack.
 #
 # The last connection to a file removes the log and its index, and the first one resets the index.
 # SQLite recognizes other connections by their POSIX locks, which a process can lack unknowingly:
@@ -10,6 +10,11 @@
 # A guard therefore repeats both locks on descriptors of its own, as locks of open file
 # descriptions. Closing those descriptors would release the POSIX locks of the program's
 # connections, so they stay open while the process has any other descriptor of the database.
+#
+# With a rollback journal, an inherited read makes SQLite skip the readers' lock. A guard repeats it
+# for each read, until it has seen SQLite release its last lock, which shows that none is inherited.
+# That release covers the whole file, so it also removes a *marker*: a POSIX lock on an unused byte.
+# The guard's lock must not stay in use, as it blocks the recovery of a killed writer's journal.
 
 cdef extern from "<dirent.h>" nogil:
     ctypedef struct DIR
@@ -32,7 +37,10 @@ cdef extern from "<sys/socket.h>" nogil:
 cdef enum:  # from SQLite's file format
     READ_VERSION_BYTE = 19
     VERSION_WITH_LOG = 2
+    PENDING_BYTE = 0x40000000  # a writer locks it while it waits for the readers
     SHARED_LOCK_BYTE = 0x40000002  # the first byte of the readers' lock
+    READ_LOCK_BYTE = 0x40000003  # another one, so that `lock_log` and `start_read` are independent
+    MARKERS_START = 0x40000200  # behind SQLite's locks. Each process adds its pid.
     INDEX_LOCK_BYTE = 128  # each user of the index has a read lock on it
 
 cdef object guards = {}  # by the device and the inode of the database
@@ -46,6 +54,26 @@ cdef class _Guard:
     cdef str path
     cdef object file, index  # each is an OwnedDescriptor or None
     cdef Py_ssize_t users  # the links that have this guard
+    cdef Py_ssize_t readers  # the links between `start_read` and `end_read`
+    cdef bint is_trusted  # whether SQLite is known to take the readers' lock itself
+
+    cdef int start_read(self) except -1:
+        await_read_lock(self.file, PENDING_BYTE)
+        set_lock(self.file, F_OFD_SETLK, F_UNLCK, PENDING_BYTE)
+        with guards_lock:
+            await_read_lock(self.file, READ_LOCK_BYTE)
+            set_lock(self.file, F_SETLK, F_RDLCK, MARKERS_START + getpid())
+            self.readers += 1
+        return 0
+
+    cdef int end_read(self) except -1:
+        with guards_lock:
+            self.readers -= 1
+            if self.file is not None:
+                self.is_trusted |= not is_locked(self.file, MARKERS_START + getpid())
+                if not self.readers:
+                    set_lock(self.file, F_OFD_SETLK, F_UNLCK, READ_LOCK_BYTE)
+        return 0
 
     cdef bint is_logged(self) except -1:
         cdef char version = 0
@@ -136,6 +164,8 @@ cdef _Guard join_guard(str path):
             if guard is None or not guard.file.is_open():
                 guard = _Guard()
                 guard.file = OwnedDescriptor(os.open(path, os.O_RDONLY))
+                # A sandbox may have only POSIX locks, and a read lock would replace a write lock.
+                guard.is_trusted = set_lock(guard.file, F_OFD_GETLK, F_RDLCK, READ_LOCK_BYTE) != 0
                 guards[key] = guard
         except FileNotFoundError:
             return None
@@ -175,15 +205,25 @@ cdef int drop_inherited_guards() except -1:
     return 0
 
 
+cdef int request_lock(object file, int command, short kind, long byte, flock *lock) except -1:
+    cdef int number = file.number, error
+    memset(lock, 0, sizeof(flock))
+    lock.l_type, lock.l_whence, lock.l_start, lock.l_len = kind, SEEK_SET, byte, 1
+    with nogil:
+        error = errno if fcntl(number, command, lock) < 0 else 0
+    return error
+
+
 cdef int set_lock(object file, int command, short kind, long byte) except -1:
     """Return 0, or the error number."""
     cdef flock lock
-    cdef int number = file.number, error
-    memset(&lock, 0, sizeof(lock))
-    lock.l_type, lock.l_whence, lock.l_start, lock.l_len = kind, SEEK_SET, byte, 1
-    with nogil:
-        error = errno if fcntl(number, command, &lock) < 0 else 0
-    return error
+    return request_lock(file, command, kind, byte, &lock)
+
+
+cdef bint is_locked(object file, long byte) except -1:
+    """This also sees the POSIX locks of this process."""
+    cdef flock lock
+    return not request_lock(file, F_OFD_GETLK, F_WRLCK, byte, &lock) and lock.l_type != F_UNLCK
 
 
 cdef int await_read_lock(object file, long byte) except -1:

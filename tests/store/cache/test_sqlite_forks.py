@@ -14,6 +14,7 @@ import pytest
 from children import Child
 from processes import run
 
+from dsm_native._base.files import sqlite_files
 from dsm_native._native.sqlite import connections
 from dsm_native.stores import SQLite
 
@@ -231,3 +232,53 @@ in_child(write)
 print("done")
 """
     check(tmp_path, program)
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_child_that_has_inherited_a_read_respects_writers(tmp_path, monkeypatch, is_local):
+    def try_calls(send):
+        store = SQLite(path, "notes", timeout=0)
+        for call in lambda: store[0], lambda: [*store.values()][0], lambda: store.update(a=1):
+            for _ in range(2):
+                os.read(reader, 1)
+                try:
+                    send(call())
+                except sqlite3.OperationalError as error:
+                    send(str(error))
+        os.read(reader, 1)
+
+    monkeypatch.setattr(sqlite_files, "is_local", lambda _path: is_local)
+    own = sqlite3.connect(path := tmp_path / "db", timeout=0)
+    own.executescript("PRAGMA cache_size=1; CREATE TABLE jobs(n); INSERT INTO jobs VALUES (1), (2)")
+    SQLite(path, "notes").update(dict.fromkeys(range(2000), "committed"))
+    cursor, (reader, writer) = own.execute("SELECT n FROM jobs"), os.pipe()
+    found = []
+    with contextlib.closing(own), Child(try_calls) as child:
+        cursor.close()
+        for _ in range(3):
+            own.execute("UPDATE notes SET value = ?", ["discarded" * 100])  # it spills to the file
+            os.write(writer, b".")
+            assert child.receive() == "database is locked"
+            own.rollback()
+            os.write(writer, b".")
+            found.append(child.receive())
+        own.executescript("DELETE FROM jobs")  # the refused write has left no lock
+    os.close(reader), os.close(writer)
+    assert found == ["committed", "committed", "database is locked"]
+
+
+def test_journal_of_a_killed_writer_is_recovered(tmp_path):
+    program = """
+import os, sqlite3, sys
+own = sqlite3.connect(sys.argv[1])
+own.execute("PRAGMA cache_size=1")
+own.execute("UPDATE notes SET value = ?", ["discarded" * 100])
+os.kill(os.getpid(), 9)
+"""
+    with contextlib.closing(sqlite3.connect(path := tmp_path / "db")) as own:
+        own.execute("CREATE TABLE jobs(n)")
+    SQLite(path, "notes").update(dict.fromkeys(range(2000), "committed"))
+    gc.collect()
+    run(program, str(path))
+    assert (tmp_path / "db-journal").exists()
+    assert {*SQLite(path, "notes").values()} == {"committed"}
