@@ -18,7 +18,7 @@ NUMBERS = {  # on x86-64 and on aarch64
     "fchown": (93, 55), "fchownat": (260, 54), "sched_setaffinity": (203, 122),
     "sched_setattr": (314, 274), "sched_getattr": (315, 275), "sched_setscheduler": (144, 119),
     "setpriority": (141, 140), "setrlimit": (160, 164), "ioprio_set": (251, 30),
-    "mincore": (27, 232), "pwritev2": (328, 287), "futex": (202, 98),
+    "mincore": (27, 232), "pwritev2": (328, 287), "futex": (202, 98), "mremap": (25, 216),
 }  # fmt: skip
 LOAD, JUMP_IF_EQUAL, AND, RETURN = 0x20, 0x15, 0x54, 0x06
 ALLOW, FAIL, KILL = 0x7FFF0000, 0x50000, 0x80000000
@@ -52,6 +52,7 @@ GVISOR = (
     Rule("prlimit", errno.EPERM, 1, ALL_BITS, 10),  # RLIMIT_LOCKS
     *NEW_CALLS,
 )
+QEMU_USER = (Rule("mremap", errno.ENOMEM, 1, ALL_BITS, 0),)  # it duplicates no mapping
 
 
 def refuse(*rules: Rule) -> None:

@@ -69,6 +69,20 @@ bool dsm_blocks_holds(const dsm_blocks *table, uint32_t index) {
   return state_of(table, index) == dsm_blocks_self(table);
 }
 
+static bool is_lent(const dsm_blocks *table, uint64_t state) {
+  return state & HELD && state != dsm_blocks_self(table);
+}
+
+bool dsm_blocks_is_lent(const dsm_blocks *table, uint32_t index) {
+  return is_lent(table, state_of(table, index));
+}
+
+uint64_t dsm_blocks_count_bytes(const dsm_blocks *table) {
+  uint64_t bytes = 0;
+  for (uint32_t index = 0; index < count_blocks(table); index++) bytes += bytes_of(table, index);
+  return bytes;
+}
+
 void dsm_blocks_send(const dsm_blocks *table, uint32_t index, uint64_t ticket) {
   change(table, index, dsm_blocks_self(table), SENT | ticket);
   DSM_CRASH_POINT("blocks.sent");
@@ -108,16 +122,40 @@ static uint64_t empty(const dsm_blocks *table, uint32_t index, uint64_t state) {
   return bytes;
 }
 
-/* Returns the bytes that it has freed. One holder often has a run of blocks. */
-static uint64_t empty_abandoned(const dsm_blocks *table) {
-  uint64_t alive = FREE, bytes = 0;
-  for (uint32_t index = 0; index < count_blocks(table); index++) {
+/* Empties all blocks of a dead holder, and returns their bytes. */
+static uint64_t empty_all(const dsm_blocks *table, uint64_t holder) {
+  uint64_t bytes = 0;
+  for (uint32_t index = 0; index < count_blocks(table); index++)
+    if (state_of(table, index) == holder) bytes += empty(table, index, holder);
+  return bytes;
+}
+
+/* Checks each holder once. */
+static void empty_abandoned(const dsm_blocks *table) {
+  uint64_t checked[DSM_BLOCKS];
+  for (uint32_t index = 0, count = 0; index < count_blocks(table); index++) {
+    uint64_t state = checked[count] = state_of(table, index);
+    uint32_t first = 0;
+    while (checked[first] != state) first++;
+    if (!(state & HELD) || first < count) continue;
+    count++;
+    if (dsm_blocks_is_dead(table, state)) empty_all(table, state);
+  }
+}
+
+/* A check reads a file of /proc, so this stops at the first live holder, and the next call starts
+ * behind that block. Returns the bytes that it has freed. */
+static uint64_t empty_next_abandoned(const dsm_blocks *table) {
+  uint64_t start = dsm_load_relaxed_u64(&table->shared->next_check), bytes = 0;
+  for (uint32_t step = 0, count = count_blocks(table); step < count; step++) {
+    uint32_t index = (uint32_t)((start + step) % count);
     uint64_t state = state_of(table, index);
-    if (state == alive || !(state & HELD)) continue;
-    if (dsm_blocks_is_dead(table, state))
-      bytes += empty(table, index, state);
-    else
-      alive = state;
+    if (!is_lent(table, state)) continue;
+    if (!dsm_blocks_is_dead(table, state)) {
+      dsm_store_relaxed_u64(&table->shared->next_check, index + 1);
+      break;
+    }
+    bytes += empty_all(table, state);
   }
   return bytes;
 }
@@ -141,7 +179,7 @@ static uint32_t find_fitting(const dsm_blocks *table, uint64_t bytes) {
 
 /* Empties the oldest idle blocks, so that the file grows only while nearly all pages are in use. */
 static void make_space(const dsm_blocks *table, uint64_t bytes) {
-  for (uint64_t freed = empty_abandoned(table); freed < bytes;) {
+  for (uint64_t freed = empty_next_abandoned(table); freed < bytes;) {
     uint32_t oldest = DSM_BLOCKS;
     uint64_t idle = 0;
     for (uint32_t index = 0; index < count_blocks(table); index++) {

@@ -40,7 +40,7 @@ typedef struct dsm_blocks_shm {
   dsm_atomic_u64 pid_namespace; /* of the first process that has identified itself */
   dsm_atomic_u64 trim_ns;       /* when the next trim is due, or 0 */
   dsm_atomic_u64 count;         /* no later block has ever been taken */
-  uint64_t unused;
+  dsm_atomic_u64 next_check;    /* the block whose holder a take checks next */
   dsm_block_shm blocks[DSM_BLOCKS];
 } dsm_blocks_shm;
 
@@ -71,6 +71,10 @@ bool dsm_blocks_is_dead(const dsm_blocks *table, uint64_t holder);
  * it as empty. There is none if the kernel cannot punch holes. */
 uint32_t dsm_blocks_take(const dsm_blocks *table, uint64_t bytes, bool *is_new);
 bool dsm_blocks_holds(const dsm_blocks *table, uint32_t index);
+/* Whether another process holds the block. */
+bool dsm_blocks_is_lent(const dsm_blocks *table, uint32_t index);
+/* The size of all blocks, in any state. */
+uint64_t dsm_blocks_count_bytes(const dsm_blocks *table);
 /* These three do nothing if the block is not in the state that they expect. */
 void dsm_blocks_send(const dsm_blocks *table, uint32_t index, uint64_t ticket);
 bool dsm_blocks_claim(const dsm_blocks *table, uint32_t index, uint64_t ticket);

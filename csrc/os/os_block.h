@@ -30,5 +30,7 @@ void dsm_os_block_discard(const dsm_os_block *block);
 /* Replaces the mapping by private memory with the same contents, and discards the shared pages. No
  * write of another thread is lost. On failure, it stays shared, and no child inherits it. */
 bool dsm_os_block_detach(dsm_os_block *block);
+/* Tries a detach on one page of an empty memory file. An emulator may lack the calls for it. */
+bool dsm_os_block_can_detach(int file);
 
 #endif

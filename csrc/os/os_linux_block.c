@@ -6,6 +6,7 @@
 
 #include "os.h"
 #include "os_block.h"
+#include "os_memory_file.h"
 
 #ifndef MADV_POPULATE_READ
 #define MADV_POPULATE_READ 22
@@ -74,5 +75,22 @@ bool dsm_os_block_detach(dsm_os_block *block) {
     block->bytes = 0; /* a child must not unmap what it has put at this address */
   }
   if (is_mapped) dsm_os_block_unmap(&shared);
+  return is_private;
+}
+
+bool dsm_os_block_can_detach(int file) {
+  dsm_os_block block;
+  if (!dsm_os_block_map(file, 0, dsm_os_page_bytes(), &block)) return false;
+  bool is_private = false;
+  if (dsm_os_block_back(file, 0, &block)) {
+    volatile uint8_t *byte = block.start;
+    uint8_t shared = 1;
+    *byte = 1;
+    /* The value must survive the detach, and the file must miss a later write. */
+    is_private = dsm_os_block_detach(&block) && (*byte)++ == 1 &&
+                 dsm_os_memory_file_read(file, 0, &shared, 1) && shared == 0;
+  }
+  block.bytes = dsm_os_page_bytes(); /* a failed detach has cleared it */
+  dsm_os_block_unmap(&block);
   return is_private;
 }

@@ -2,11 +2,15 @@
 
 There is no feeder thread: an item is in the queue when `put` returns. The classes derive from the
 standard ones, but use none of their pipes and locks, which a killed process would leave unusable.
+
+The blocks of a dead consumer stay until another process trims the queue. A child therefore ends its
+loans before it exits. For the case of a kill, a producer polls a queue that has many blocks.
 """
 
 from __future__ import annotations
 
 import operator
+import weakref
 from multiprocessing import context, util
 from multiprocessing import queues as standard
 from multiprocessing.queues import SimpleQueue
@@ -14,6 +18,7 @@ from typing import Any
 
 from dsm_native import exceptions
 from dsm_native._base.per_process import PerProcess
+from dsm_native._native.mp.blocks import end_loans
 from dsm_native._native.mp.fifo import Fifo, open_event
 from dsm_native._native.mp.spool import open_memory_file
 from dsm_native.mp._descriptors import Descriptor
@@ -22,6 +27,33 @@ from dsm_native.mp._private_members import declare_absent
 __all__ = ["JoinableQueue", "Queue", "SimpleQueue"]
 
 UNLIMITED = 2**31 - 1  # as in the standard queue
+_LAST_PRIORITY = -1000  # other finalizers may still get items
+
+_polled = PerProcess(set[weakref.ref[Fifo]])
+_finalizers: list[util.Finalize[Any]] = []
+
+
+def _end_loans_at_exit() -> None:
+    if not any(one.still_active() for one in _finalizers):  # a starting child clears them
+        _finalizers[:] = [util.Finalize(None, end_loans, exitpriority=_LAST_PRIORITY)]
+
+
+def _trim_periodically(fifo: Fifo) -> None:
+    def trim() -> bool:
+        is_needed = (live := reference()) is not None and live.trim()
+        if not is_needed:
+            polled.discard(reference)
+        return is_needed
+
+    polled, reference = _polled.get(), weakref.ref(fifo)
+    if reference not in polled:
+        from dsm_native._base.retention import poll_hidden
+
+        polled.add(reference)
+        try:
+            poll_hidden(object(), trim)
+        except RuntimeError:  # no thread can be started
+            polled.discard(reference)
 
 
 class Queue(standard.Queue):  # type: ignore[type-arg]
@@ -38,11 +70,12 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
 
     def _attach(self, fifo: Fifo) -> None:
         self._fifo = fifo
-        self._reset()
-        util.register_after_fork(self, Queue._reset)
-
-    def _reset(self) -> None:
         self._closed = self._has_put = False
+        util.register_after_fork(self, Queue._inherit)
+
+    def _inherit(self) -> None:
+        self._closed = self._has_put = False
+        _end_loans_at_exit()
 
     def __getstate__(self) -> Any:
         context.assert_spawning(self)
@@ -51,6 +84,7 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
     def __setstate__(self, state: Any) -> None:
         self._maxsize, fifo = state
         self._attach(fifo)
+        self._inherit()
 
     def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
         """Append a copy of an item. If it cannot be pickled, raise what `pickle` raises.
@@ -63,7 +97,8 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
         """
         if self._closed:
             raise ValueError(f"Queue {self!r} is closed")
-        self._fifo.put(obj, block, timeout)
+        if self._fifo.put(obj, block, timeout):
+            _trim_periodically(self._fifo)
         self._has_put = True
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:

@@ -197,6 +197,56 @@ def test_dropping_a_queue_leaves_its_items_to_the_other_processes():
     assert consumer.exitcode == 0
 
 
+RETAINED = []
+
+
+def retain(queue, count, size, reports):
+    queue.get()  # a receiver that has dropped an item gets more loans
+    RETAINED.extend(queue.get() for _ in range(count))
+    reports.put(sum(map(is_lent, RETAINED)) * size)
+
+
+def retain_and_wait(*arguments):
+    retain(*arguments)
+    signal.pause()
+
+
+def test_a_consumer_frees_its_blocks_when_it_exits():
+    queue, reports = mp.Queue(), mp.Queue()
+    for number in range(21):
+        queue.put(create(number))
+    with child(retain, queue, 20, MIB, reports) as consumer:
+        assert reports.get(timeout=TIMEOUT_S) == 20 * MIB
+        consumer.join()
+        assert count_mib(queue._fifo.file) < 4
+
+
+def test_an_unused_queue_frees_the_blocks_of_a_killed_consumer():
+    queue, reports, item = mp.Queue(2), mp.Queue(), create(0, 8 * MIB)
+    with child(retain_and_wait, queue, 18, 8 * MIB, reports):
+        for _ in range(19):
+            queue.put(item)
+        assert reports.get(timeout=TIMEOUT_S) > 128 * MIB
+    eventually(lambda: count_mib(queue._fifo.file) < 32, "the blocks are freed")
+
+
+def test_a_producer_neither_maps_nor_checks_each_block_that_consumers_retain():
+    def read_counter(file, label):
+        lines = Path(f"/proc/thread-self/{file}").read_text().splitlines()
+        return next(int(line.split()[1]) for line in lines if line.startswith(label))
+
+    queues, item = (mp.Queue(1), mp.Queue()), create(0)
+    with contextlib.ExitStack() as consumers:
+        for _ in range(3):
+            consumers.enter_context(child(retain_and_wait, queues[0], 25, MIB, queues[1]))
+        reads, shared_kib = read_counter("io", "syscr"), read_counter("status", "RssShmem")
+        for _ in range(3 * 26):
+            queues[0].put(item)
+        assert read_counter("io", "syscr") - reads < 6 * 3 * 26
+        assert read_counter("status", "RssShmem") - shared_kib < 30 << 10
+        assert [queues[1].get(timeout=TIMEOUT_S) for _ in range(3)] == [25 * MIB] * 3
+
+
 def test_results_outlive_their_pool():
     with CONTEXT.Pool(2) as pool:
         results = pool.map(create, range(4), 1)
@@ -231,6 +281,7 @@ def test_a_node_gets_a_copy_of_a_lent_array(cluster):
     ("limit", "is_lent"),
     [
         ("seccomp.refuse(*seccomp.GVISOR)", False),
+        ("seccomp.refuse(*seccomp.QEMU_USER)", False),
         ("seccomp.refuse(*seccomp.LINUX_4_18)", True),
         ("resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, 1 << 30))", False),
         ("resource.setrlimit(resource.RLIMIT_DATA, (8 << 30, 8 << 30))", False),

@@ -1,5 +1,7 @@
 from typing import Self, final
 
+def end_loans() -> None: ...
+
 @final
 class Block:
     def __buffer__(self, flags: int, /) -> memoryview: ...

@@ -5,8 +5,9 @@
 # and a sender that gets no block leaves the part in its message. Neither ever waits.
 #
 #   I  a loan behaves as private memory. Before any fork, each one is detached: it becomes private
-#      memory at the same address. No loan starts until the fork is over
-#   I  a `Block` owns its mapping, and returns it to `Blocks.mappings` for the next use
+#      memory at the same address. No loan starts until the fork is over, or where a detach fails
+#   I  a `Block` owns its mapping, and returns it to `Blocks.mappings` for the next use. A mapping
+#      counts in the RSS, so few stay for the blocks that other processes hold
 #   I  `guard` protects the loans, those mappings and the endings. Its holder never waits for the
 #      GIL
 #   I  a forked child holds none of its parent's blocks, because a state names the process
@@ -49,6 +50,7 @@ cdef extern from "os/os_block.h" nogil:
     void dsm_os_block_populate(const dsm_os_block *block) noexcept
     void dsm_os_block_discard(const dsm_os_block *block) noexcept
     cbool dsm_os_block_detach(dsm_os_block *block) noexcept
+    cbool dsm_os_block_can_detach(int file) noexcept
 
 cdef extern from "os/os_budget.h" nogil:
     ctypedef struct dsm_os_budget:
@@ -56,6 +58,7 @@ cdef extern from "os/os_budget.h" nogil:
     dsm_os_budget dsm_os_budget_read() noexcept
 
 cdef extern from "os/os_memory_file.h" nogil:
+    int dsm_os_memory_file_open() noexcept
     cbool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t size) noexcept
     void dsm_os_memory_file_prepare(void *target, uint64_t size) noexcept
     uint64_t dsm_os_memory_file_identify(int file) noexcept
@@ -79,6 +82,7 @@ cdef extern from "mem/blocks.h" nogil:
     cbool dsm_blocks_claim(const dsm_blocks *table, uint32_t index, uint64_t ticket) noexcept
     void dsm_blocks_release(const dsm_blocks *table, uint32_t index, cbool is_empty) noexcept
     cbool dsm_blocks_holds(const dsm_blocks *table, uint32_t index) noexcept
+    cbool dsm_blocks_is_lent(const dsm_blocks *table, uint32_t index) noexcept
     cbool dsm_blocks_may_idle(const dsm_blocks *table, uint32_t index, uint64_t bound) noexcept
 
 cdef enum:
@@ -89,6 +93,9 @@ cdef enum:
     FIRST_LOAN_BYTES = 32 << 20
     WASTE_SHARE = 16  # of further loans, which may lie beyond the ends of their buffers
     WASTE_BYTES = 4 << 20
+    # The retained mappings of blocks that other processes hold may reach either of these.
+    LENT_MAPPINGS = 2
+    LENT_MAPPING_BYTES = 16 << 20
     TRIM_STEP_BYTES = 16 << 20  # of new loans, for which the heap returns its free memory
     ENDING_CHECK_NS = 10_000_000
     PAUSE_FACTOR = 20  # a detach costs several copies, so loans pause for this multiple of its time
@@ -103,9 +110,31 @@ cdef uint64_t lent_bytes = 0
 cdef int forks = 0  # that are in progress
 cdef Ending *endings = NULL
 cdef uint64_t checked_ns = 0  # when the endings were last checked
+cdef bint has_probed = False, is_detachable = False
 
 
-# ---- the loans of the process; the first two functions need `guard` ------------------------------
+# ---- the loans of the process; the first four functions need `guard` -----------------------------
+
+cdef bint can_detach() noexcept nogil:
+    # QEMU's user mode cannot, so its forks would share a loan.
+    global has_probed, is_detachable
+    cdef int file = -1 if has_probed else dsm_os_memory_file_open()
+    if file >= 0:
+        has_probed, is_detachable = True, dsm_os_block_can_detach(file)
+        dsm_os_close(file)
+    return is_detachable
+
+
+cdef void unmap_lent(const dsm_blocks *table, Mapping *mappings) noexcept nogil:
+    cdef uint64_t count = 0, size = 0
+    cdef uint32_t index
+    for index in range(DSM_BLOCKS):
+        if mappings[index].memory.start != NULL and dsm_blocks_is_lent(table, index):
+            count, size = count + 1, size + mappings[index].memory.bytes
+            if count > LENT_MAPPINGS and size > LENT_MAPPING_BYTES:
+                dsm_os_block_unmap(&mappings[index].memory)
+                mappings[index].epoch = 0
+
 
 cdef void start_loan(Holding *loan) noexcept nogil:
     global loans, lent_bytes
@@ -158,6 +187,13 @@ cdef void continue_in_parent() noexcept nogil:
     pthread_mutex_lock(&guard)
     forks -= 1
     pthread_mutex_unlock(&guard)
+
+
+def end_loans():
+    """Make all loans private memory. Unlike a block, that is freed when the process exits."""
+    with nogil:
+        detach_loans()
+        continue_in_parent()
 
 
 cdef uint64_t generation = 0  # changes in a forked child, whose inherited mappings have no pages
@@ -438,6 +474,8 @@ cdef class Block:
         if self.blocks.mappings != NULL:
             own.mapping = self.blocks.mappings[own.index]
             memset(&self.blocks.mappings[own.index], 0, sizeof(Mapping))
+            if own.mapping.epoch != epoch:  # only a new mapping adds to the RSS
+                unmap_lent(&own.account.table, self.blocks.mappings)
         pthread_mutex_unlock(&guard)
         if own.mapping.epoch == epoch:
             return True
@@ -472,7 +510,7 @@ cdef class Block:
         pthread_mutex_lock(&guard)
         cdef bint is_first = account.count < FIRST_LOANS
         cdef bint is_lent = (
-            not forks and dsm_os_monotonic_ns() >= account.resume_ns
+            not forks and can_detach() and dsm_os_monotonic_ns() >= account.resume_ns
             and lent_bytes + size <= self.blocks.bound
             and (is_first or account.has_returned or account.size + size <= FIRST_LOAN_BYTES)
             and (is_first

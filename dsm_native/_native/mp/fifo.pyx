@@ -38,6 +38,7 @@ cdef extern from "mem/fifo_tasks.h" nogil:
         DSM_FIFO_GET
         DSM_FIFO_JOIN
 
+    uint64_t dsm_blocks_count_bytes(const dsm_blocks *table)
     int dsm_os_event_open()
     uint64_t dsm_os_monotonic_ns()
     bint dsm_fifo_open(dsm_fifo *fifo, int file, int event, uint64_t capacity)
@@ -79,6 +80,7 @@ cdef enum:
     SLICE_MS = 100
     LOCK_SLICE_MS = 10
     GREENLET_SLICE_MS = 2
+    UNWATCHED_BYTES = 128 << 20  # of blocks, which may stay until the next call
     STALL_MS = 500  # a profiler stops a process for less, which must not fail a `put_nowait`
 
 
@@ -111,6 +113,7 @@ cdef class Fifo:
     cdef dsm_fifo fifo
     cdef readonly object file, event
     cdef readonly Blocks blocks
+    cdef object __weakref__
 
     def __cinit__(self, file, event, uint64_t capacity=0):
         self.file, self.event = file, event
@@ -240,6 +243,16 @@ cdef class Fifo:
             dsm_fifo_unlock(&self.fifo, DSM_FIFO_PUT)
         return 0
 
+    cdef inline bint is_large(self) noexcept:
+        return dsm_blocks_count_bytes(self.fifo.blocks) > UNWATCHED_BYTES
+
+    def trim(self):
+        """Free the memory that is due. Return whether enough is left for another call."""
+        if not self.blocks.has_file():
+            return False
+        self.trim_if_due()
+        return self.is_large()
+
     def note_closing(self):
         """Return the memory to the kernel now, or else when the last message is taken."""
         dsm_fifo_note_closing(&self.fifo)
@@ -256,7 +269,10 @@ cdef class Fifo:
         return self.wait(DSM_FIFO_GET, find_deadline(True, timeout))
 
     def put(self, value, bint block, timeout, override=None):
-        """Append the value, or raise Full. `override` is that of `dumps`."""
+        """Append the value, or raise Full. `override` is that of `dumps`.
+
+        Return whether the value has taken a block, and the blocks now need calls of `trim`.
+        """
         cdef double deadline = find_deadline(block, timeout)
         cdef uint32_t reservation = DSM_FIFO_RESERVATIONS
         if dsm_fifo_is_shut(&self.fifo) or not self.wait(DSM_FIFO_PUT, deadline):
@@ -266,7 +282,7 @@ cdef class Fifo:
             if type(message) is bytes and len(<bytes>message) < DSM_BLOCK_BYTES_MIN:
                 self.lock_when_ready(DSM_FIFO_PUT, deadline)
                 self.append([message])
-                return
+                return False
             # A put that is refused must neither copy a buffer, nor let a reducer export anything.
             if self.fifo.shared.capacity < UNBOUNDED:
                 self.lock_when_ready(DSM_FIFO_PUT, deadline)
@@ -286,6 +302,10 @@ cdef class Fifo:
             dsm_fifo_end_reservation(&self.fifo, reservation)
             dsm_fifo_wake(&self.fifo, DSM_FIFO_PUT)  # another producer can use the space
             raise
+        for part in parts:
+            if type(part) is Block:
+                return self.is_large()
+        return False
 
     cdef int append(self, list parts) except -1:
         # Commits a message, and unlocks the producers' end.
