@@ -41,10 +41,8 @@ def register_reducers(has_writable_arrays: bool) -> None:
     if numpy:
         import_module("numpy.ma")  # numpy loads it at first use, too late for its class's reducer
     table = upstream.find(_EXTRA_REDUCERS, {})
-    kinds = [numpy.ndarray, numpy.void] if numpy else []
-    for kind in kinds:
+    for kind in list_array_classes() if numpy else ():
         table.setdefault(kind, reduce_array)
-        kinds += type.__subclasses__(kind)
     _guard_tensors(table, None)
     _states[has_writable_arrays] = state
 
@@ -66,12 +64,26 @@ def adapt_reducers(table: dict[type, Any], reduce: Any, is_result: bool, is_call
 # ---- arrays --------------------------------------------------------------------------------------
 
 
+def list_array_classes() -> list[type]:
+    """Return the classes of arrays and records that exist now."""
+    kinds = [sys.modules["numpy"].ndarray, sys.modules["numpy"].void]
+    for kind in kinds:
+        kinds += type.__subclasses__(kind)
+    return kinds
+
+
+def is_writable_view(array: Any) -> bool:
+    """Return whether an array or a record writes to an array of `share` or `zeros`."""
+    if array.base is None or not array.flags.writeable or array.dtype.hasobject:
+        return False
+    extent = find_extent(find_address(array))
+    return extent is not None and not extent.is_frozen and array.size > 0
+
+
 def reduce_array(array: Any, reduce: Any = None) -> Any:
     """Reduce an array or a record as `pickle` does, unless it writes to shared memory."""
-    if array.base is not None and array.flags.writeable and not array.dtype.hasobject:
-        extent = find_extent(find_address(array))
-        if extent is not None and not extent.is_frozen and array.size:
-            return reduce_read_only_copy(array)
+    if is_writable_view(array):
+        return reduce_read_only_copy(array)
     reduce = copyreg.dispatch_table.get(type(array), reduce)
     return reduce(array) if reduce else array.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
 

@@ -3,7 +3,7 @@
 A view is recognized by its address. An encoder asks `are_present` first, so a program without such
 arrays pays nothing. An object that can be neither passed by reference nor made read-only is
 refused, because its writes would be lost. other_picklers.py extends this to loky and cloudpickle,
-and all other picklers copy (sent_copies.py). Any thread may call these functions.
+and all other picklers copy (sent_copies.py, copying_pools.py). Any thread may call these functions.
 """
 
 from __future__ import annotations
@@ -310,6 +310,10 @@ def prepare_sending(*, is_frozen: bool) -> None:
     select_loky_pickler()  # the program may have restored the default
     if not is_frozen or "torch" in sys.modules:
         register_reducers(has_writable_arrays=not is_frozen)
+    if not is_frozen and ("dask" in sys.modules or "joblib" in sys.modules):
+        from dsm_native._values.arrays.copying_pools import protect_copies
+
+        protect_copies()
 
 
 @cache

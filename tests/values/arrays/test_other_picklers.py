@@ -159,3 +159,42 @@ assert len(cloudpickle.Pickler.dispatch_table.maps) == 2
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_wrapped_arguments_of_a_process_are_references(method, tmp_path):
     check(PROCESSES, method, str(tmp_path))
+
+
+COPIES = """
+def describe(arrays):
+    return [(one.flags.writeable, int(one.sum())) for one in arrays], np.zeros(3)
+
+out, large = dsm.share(np.ones(8)), dsm.share(np.ones(200_000))
+sent = [out, out[::2], np.ma.masked_array(out), large, np.ones(3)]
+found, result = call(describe, tuple(sent))
+assert found == [(False, 8), (False, 4), (False, 8), (False, 200_000), (True, 3)], found
+assert result.flags.writeable and out.flags.writeable
+"""
+
+
+def test_joblibs_backend_multiprocessing_sends_read_only_copies():
+    pytest.importorskip("joblib")
+    source = """
+import joblib
+def call(function, argument):
+    parallel = joblib.Parallel(2, backend="multiprocessing", mmap_mode="c")
+    return parallel([joblib.delayed(function)(argument)])[0]
+"""
+    check(source + COPIES)
+
+
+def test_dasks_scheduler_processes_sends_read_only_copies():
+    pytest.importorskip("dask")
+    source = """
+import dask
+def call(function, argument):
+    return dask.delayed(function)(argument).compute(scheduler="processes", num_workers=1)
+"""
+    own_choice = """
+assert not dask.config.deserialize(dask.config.serialize(dask.config.config))["func_dumps"]
+dask.config.set(func_dumps=pickle.dumps)
+dsm.zeros(1)
+assert dask.config.get("func_dumps") is pickle.dumps
+"""
+    check(source + COPIES + own_choice)

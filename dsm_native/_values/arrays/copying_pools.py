@@ -1,0 +1,106 @@
+"""Makes the copies read-only that Dask's "processes" and joblib's "multiprocessing" send.
+
+Both pools have their own picklers, and a public setting that replaces them. The settings exist only
+once the library is imported, and a program's own choice stays. Any thread may call these functions.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import sys
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+from dsm_native._native import upstream
+from dsm_native._values.arrays.sent_copies import (
+    is_writable_view,
+    list_array_classes,
+    reduce_array,
+    reduce_read_only_copy,
+)
+
+
+def protect_copies() -> None:
+    """Apply the settings of the libraries that the program has imported."""
+    dask, joblib = upstream.find_imported("dask"), upstream.find_imported("joblib")
+    if hasattr(dask, "config") and not dask.config.get("func_dumps", None):
+        dask.config.set(func_dumps=_DaskDumps())
+    backends = getattr(getattr(joblib, "parallel", None), "BACKENDS", {})
+    backend: Any = backends.get("multiprocessing")
+    if getattr(backend, "__module__", "").startswith("joblib."):
+        joblib.register_parallel_backend("multiprocessing", _extend_backend(backend))
+
+
+# ---- Dask ----------------------------------------------------------------------------------------
+
+
+class _DaskDumps(str):
+    """Pickles the calls of Dask's scheduler "processes".
+
+    Dask sends its configuration to other hosts as JSON. This is an empty string there, which
+    selects the default.
+    """
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __call__(self, value: Any) -> bytes:
+        _create_pickler_class()(file := io.BytesIO(), pickle.HIGHEST_PROTOCOL).dump(value)
+        return file.getvalue()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A worker pickles its results as it does by default."""
+        import cloudpickle  # type: ignore[import-untyped]
+
+        return partial, (cloudpickle.dumps,)
+
+
+@cache
+def _create_pickler_class() -> Any:
+    import cloudpickle
+
+    numpy = sys.modules["numpy"]
+
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, value: Any) -> Any:
+            if issubclass(type(value), numpy.ndarray | numpy.void) and is_writable_view(value):
+                return reduce_read_only_copy(value)
+            return super().reducer_override(value)
+
+    return Pickler
+
+
+# ---- joblib --------------------------------------------------------------------------------------
+
+
+@cache
+def _extend_backend(base: Any) -> Any:
+    class MultiprocessingBackend(base):  # type: ignore[misc]
+        def configure(self, *args: Any, **options: Any) -> Any:
+            # The pool adds its own reducers to this dict, and reads it for each call.
+            reducers = options.setdefault("forward_reducers", {})
+            worker_count = super().configure(*args, **options)
+            for kind in list_array_classes():
+                own = reducers.get(kind)
+                reducers[kind] = partial(_reduce_for_joblib, own) if own else reduce_array
+            return worker_count
+
+        def __reduce__(self) -> tuple[Any, ...]:
+            return object.__new__, (base,), vars(self)
+
+    return MultiprocessingBackend
+
+
+def _reduce_for_joblib(reduce: Callable[[Any], Any], array: Any) -> Any:
+    """joblib's reducer must get the array itself, because it writes a file for each large one."""
+    return (_load_read_only, reduce(array)) if is_writable_view(array) else reduce(array)
+
+
+def _load_read_only(load: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+    array = load(*arguments)
+    array.flags.writeable = False
+    return array
