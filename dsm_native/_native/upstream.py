@@ -7,6 +7,15 @@ fallbacks. This module imports no optional package that the program has not impo
 These patches need no private name: `os._exit`, the pickler and resource tracker of
 `multiprocessing` on a node, `os.environ` and `os.getcwd` there, and glibc's thresholds.
 
+Other files have these patches and settings, and docs/limits.md gives the consequences of all:
+
+    _cluster/sigterm.py                `_signal.signal` and `_signal.getsignal`
+    _values/arrays/copying_pools.py    Dask's "func_dumps", and joblib's backend "multiprocessing"
+    _values/arrays/other_picklers.py   loky's pickler, cloudpickle's dispatch table, and the
+                                       `copyreg` entry of `AuthenticationString`
+    _values/arrays/sent_copies.py      the reducers of `ForkingPickler` for arrays and tensors
+    torch/_batches.py                  PyTorch's `default_collate_fn_map`, in a loader's worker
+
 Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself, and
 those that show a wait for a future. It gives a future with a large result the field `_dsm_claim`.
 It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwise uses pickle.
@@ -29,7 +38,7 @@ import operator
 import os
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from dsm_native._native.lifetime import proc
 
@@ -80,7 +89,7 @@ SYMBOLS = {
     "multiprocessing.reduction:_reduce_partial": "Messages with partials go through pickle.",
     "multiprocessing.resource_sharer:_resource_sharer": "A worker's unread tensors are unlimited.",
     "multiprocessing.resource_sharer:_resource_sharer._key": "Its unread tensors are unlimited.",
-    "multiprocessing.resource_sharer:_resource_sharer._cache": "Unsent results leak descriptors.",
+    "multiprocessing.resource_sharer:_resource_sharer._cache": "Unsent pickles leak descriptors.",
     "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "max_nbytes has no effect.",
     "joblib._memmapping_reducer:TemporaryResourcesManager._clean_temporary_resources": (
         "max_nbytes has no effect."
@@ -315,13 +324,22 @@ CONSTANT_CLASSES = (
 )
 
 
-def close_shared_descriptors(last_key: int) -> None:
-    """Close the descriptors that pickles have named since the resource sharer had that key."""
+def close_shared_descriptors(keys: Iterable[int]) -> None:
+    """Close the descriptors with these keys of the resource sharer, unless they were fetched."""
     entries = find("multiprocessing.resource_sharer:_resource_sharer._cache", {})
-    if find("multiprocessing.resource_sharer:_resource_sharer._key") is not None:
-        for key in list(entries):
-            if key > last_key and (entry := entries.pop(key, None)):
-                entry[1]()
+    for key in keys:
+        if entry := entries.pop(key, None):
+            entry[1]()
+
+
+def list_shared_descriptors(objects: list[Any], last_key: int) -> list[int]:
+    """Return the later keys of the resource sharer among the objects of a pickle.
+
+    Without the field `_id`, there are none, and unsent pickles leak descriptors.
+    """
+    kind = sys.modules["multiprocessing.resource_sharer"].DupFd
+    keys = (getattr(one, "_id", (None, 0))[1] for one in objects if type(one) is kind)
+    return [key for key in keys if key > last_key]
 
 
 def is_unnamed_lock(value: Any) -> bool:

@@ -74,15 +74,6 @@ def _list_buffers(part: Part) -> list[Any]:
     return [*part.message, *part.pickle_buffers]
 
 
-def _discard(parts: list[Part]) -> None:
-    """Close the descriptors that this process holds for the receiver of a pickle."""
-    if any(is_single_use(part.message[0]) for part in parts):
-        for _, value in parts[-1].memo.copy().values():
-            if type(value).__module__ == "multiprocessing.resource_sharer":
-                with suppress(OSError, EOFError):
-                    os.close(value.detach())
-
-
 class Template(BaseTemplate):
     """Stands for a callable in the requests of a job.
 
@@ -156,8 +147,6 @@ class Template(BaseTemplate):
         retained = dump_parts((contents, first.retained, second.by_value), reducer, variables, True)
         self._picklers, self._definitions = [first, second], [*first.retained, *second.by_value]
         if self._are_entangled(retained[-1].memo, fresh[-1].memo, inputs):
-            _discard(fresh)
-            _discard(retained)
             return [], self._dump_together(self)
         self._retained_memo = retained[-1].memo
         return retained, fresh

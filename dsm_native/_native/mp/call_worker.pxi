@@ -266,6 +266,7 @@ cdef class WorkerEnd(QueueEnd):
             self.gauge.slowest_ns, self.gauge.slowest_serial = spent, self.serial
         self.free_read_spans()
         cdef uint64_t last_key = self.read_sharer_key()
+        message = None
         try:
             override = None if self.receipt is None else self.receipt.result_reducer
             message = dumps(value if success else (offset, value), override, True)
@@ -274,8 +275,9 @@ cdef class WorkerEnd(QueueEnd):
         except self.errors.caught as error:
             if success:
                 kind = DSM_CALL_EARLY_ERROR if is_early else DSM_CALL_ERROR
-            if self.errors.is_out_of_descriptors(error):
-                upstream.close_shared_descriptors(last_key)  # no process will fetch them
+            if message is not None or self.errors.is_out_of_descriptors(error):
+                # No process will fetch them.
+                upstream.close_shared_descriptors(range(last_key + 1, self.read_sharer_key() + 1))
             message = dumps((offset, self.errors.for_unsent_result(error, value)))
             payload = pack(self.ring, self.result_spool, message, &span, self.serial, &record)
         record.kind, record.serial = kind, self.serial

@@ -35,7 +35,7 @@ from multiprocessing import connection, reduction
 from types import BuiltinFunctionType
 
 from dsm_native._native import upstream
-from dsm_native._native.values.messages import is_customized
+from dsm_native._native.values.messages import is_customized, run_pickler
 from dsm_native._native.values.record_codec import dump_with_offsets
 
 
@@ -303,7 +303,7 @@ cdef object serialize(object end, object value, list buffers):
     file = io.BytesIO()
     pickler = Pickler(file, PROTOCOL)
     pickler.dispatch_table = dispatch_table | reducers
-    pickler.dump(value)
+    run_pickler(pickler, value)
     end._pickle_bytes = file.tell()
     return file.getbuffer()
 

@@ -6,6 +6,9 @@
 #
 # One meaning differs: an item or a result carries the elements of a CPU tensor, which PyTorch's
 # reducer would leave with the sender (_tasks/shipping/sent_tensors.py).
+#
+# A reducer may *export* a descriptor, which the sender holds until its receiver fetches it. A
+# failed pickle closes its exports at once, and a call closes those that are left when it ends.
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_FromStringAndSize
@@ -20,6 +23,7 @@ import sys
 from contextvars import ContextVar
 from functools import partial
 from multiprocessing import reduction
+from operator import itemgetter
 
 from dsm_native._native import hooks, upstream
 from dsm_native._native.values.generators import generator_reducers
@@ -36,7 +40,7 @@ cdef int PROTOCOL = pickle.DEFAULT_PROTOCOL
 cdef dict dispatch_table = copyreg.dispatch_table, modules = sys.modules
 cdef object reducers = upstream.find("multiprocessing.reduction:ForkingPickler._extra_reducers")
 cdef object current_buffers = ContextVar("buffers")  # of the pickle that is being loaded
-cdef object ndarray = None, create_scalar = None
+cdef object ndarray = None, create_scalar = None, sharer = None
 cdef dict scalar_reducers = {}
 # Whether the last value with an override had shared arrays. The next one then skips the attempt at
 # a record, which would copy their elements only to be discarded. Both forms mean the same.
@@ -172,11 +176,68 @@ class _OverridablePickler(pickle.Pickler):
     __slots__ = ("reducer_override",)
 
 
-cdef bytes pickle_customized(object value, object override, object check_buffer):
+@cython.final
+@cython.internal
+cdef class Exports:
+    """Closes the descriptors of a pickle that no receiver has fetched, when it is freed."""
+
+    cdef list keys
+
+    def __del__(self):
+        upstream.close_shared_descriptors(self.keys)
+
+
+cdef object read_sharer_key():
+    # Returns the number of descriptors that this process has exported so far.
+    global sharer
+    if sharer is None:
+        if "multiprocessing.resource_sharer" not in modules:
+            return 0
+        sharer = upstream.find("multiprocessing.resource_sharer:_resource_sharer")
+    return getattr(sharer, "_key", 0)
+
+
+cdef list list_pickled(object pickler):
+    # Returns the objects of a pickler's memo, in the order of the stream.
+    return [entry[1] for entry in sorted(pickler.memo.copy().values(), key=itemgetter(0))]
+
+
+cdef int withdraw_named_storages(list objects) except -1:
+    # PyTorch's "file_system" strategy counts a reference for the receiver, which a load gives back.
+    reductions = modules["torch.multiprocessing.reductions"]
+    rebuild = getattr(reductions, "rebuild_storage_filename", None)
+    storage = modules["torch"].UntypedStorage
+    if rebuild is not None:
+        for one in objects:
+            if type(one) is tuple and len(one) == 4 and one[0] is storage and type(one[2]) is bytes:
+                rebuild(*one)
+    return 0
+
+
+cpdef object run_pickler(object pickler, object value, list lent=None, object memo=None):
+    """Call `pickler.dump`, and leave no export behind. `memo` is the one that it continues."""
+    # The memo distinguishes the exports of this pickle from those of other threads.
+    cdef Exports exports
+    last_key = read_sharer_key()
+    try:
+        pickler.dump(value)
+    except BaseException:
+        lent = []  # which is freed with this call
+        if upstream.find_imported("torch.multiprocessing.reductions"):
+            withdraw_named_storages(list_pickled(pickler)[0 if memo is None else len(memo.copy()):])
+        raise
+    finally:
+        if lent is not None and read_sharer_key() != last_key:
+            exports = Exports.__new__(Exports)
+            exports.keys = upstream.list_shared_descriptors(list_pickled(pickler), last_key)
+            lent.append(exports)
+
+
+cdef bytes pickle_customized(object value, object override, object check_buffer, list lent):
     if override is None:
         return bytes(ForkingPickler.dumps(value))
     file = io.BytesIO()
-    upstream.create_forking_pickler(file, None, override, check_buffer).dump(value)
+    run_pickler(upstream.create_forking_pickler(file, None, override, check_buffer), value, lent)
     return file.getvalue()
 
 
@@ -213,7 +274,8 @@ cdef bytes pickle_value(object value, list buffers, object override, bint is_res
                         object check_buffer, list lent):
     cdef Output output = Output.__new__(Output)
     output.chunks, output.buffers = [], buffers
-    create_pickler(output, PROTOCOL, override, is_result, check_buffer, lent).dump(value)
+    pickler = create_pickler(output, PROTOCOL, override, is_result, check_buffer, lent)
+    run_pickler(pickler, value, lent)
     return b"".join(output.chunks)
 
 
@@ -228,7 +290,7 @@ def dump_part(value, override, buffer_callback, list lent, memo=None):
     pickler = create_pickler(output, 5, override, False, buffer_callback, lent)
     if memo is not None:
         pickler.memo = memo
-    pickler.dump(value)
+    run_pickler(pickler, value, lent, memo)
     message = [b"".join(output.chunks), *[PickleBuffer(one).raw() for one in output.buffers]]
     output.chunks = output.buffers = None  # the memo keeps the pickler alive
     return message, pickler.memo
@@ -258,7 +320,7 @@ cpdef object dumps(object value, object override=None, bint is_result=False, che
     `override` is a `reducer_override` that gets the first chance at each array. `is_result` marks
     the result of a task, whose shared arrays become writable copies. With `override`,
     `check_buffer` is called with each `PickleBuffer`, and must return True. `lent` receives the
-    holds of managed objects, which the caller must retain until the message has been loaded.
+    holds of managed objects and the exports. The caller must retain it until the message is loaded.
     """
     message = dump_record(value, override)
     if message is None:
@@ -286,7 +348,7 @@ cdef object dump_pickle(object value, object override, bint is_result=False, che
     global expects_shared_arrays
     cdef list buffers = []
     if is_customized():
-        return pickle_customized(value, override, check_buffer)
+        return pickle_customized(value, override, check_buffer, lent)
     stream = pickle_value(value, buffers, override, is_result, check_buffer, lent)
     if override is not None:
         expects_shared_arrays = b"arrays.shared_views" in stream
