@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 from dsm_native._base.lifetime import stale_segments
 from dsm_native._base.lifetime.ending import release_workers
+from dsm_native._base.lifetime.refused_starts import is_cut_short, read_end
 from dsm_native._base.lifetime.stale_segments import FOLDER, control_of, excluding_clients
 from dsm_native._base.lifetime.unit import is_locked
 from dsm_native._base.validation import SAVED_REGIONS
@@ -27,7 +28,6 @@ from dsm_native._store.checkpoints.scope import DETACHED_TASKS
 from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native.exceptions import CorruptError, DSMError
 
-LAST_USE_LAG_S = 2.0  # how much older than the last client's death the record of a use can be
 TURN_S = 3.0  # the wait for another process that is deciding about the cluster
 
 
@@ -63,11 +63,8 @@ def describe_hold(handle: Handle) -> str:
 
 def _has_lingered(control: int) -> bool:
     """Return whether the time is up for a cluster that has no client."""
-    linger, ends = header.read_seconds(control, "linger"), header.read_seconds(control, "ends")
-    if linger and not ends:  # all its processes were killed
-        used_at = header.read_seconds(control, "used_at")
-        ends = used_at + linger + LAST_USE_LAG_S if used_at else float("inf")
-    return linger <= header.LINGER_MAX_S and ends <= time.monotonic()
+    is_finite = header.read_seconds(control, "linger") <= header.LINGER_MAX_S
+    return is_finite and read_end(control) <= time.monotonic()
 
 
 @contextlib.contextmanager
@@ -125,7 +122,10 @@ def end_if_expired(name: str, event: str) -> None:
         return
     wait_s = 0 if event == rules.SWEEP else TURN_S
     with contextlib.suppress(DSMError, OSError), _visiting_expired(name, wait_s) as handle:
-        if handle is None or (event == rules.REOPEN and schedule.is_restored(handle)):
+        if handle is None:
+            return
+        is_usable = event == rules.REOPEN and not is_cut_short(handle.descriptor)
+        if is_usable and schedule.is_restored(handle):
             return  # that memory has the data that a restore would load, or newer data
         if event != rules.SWEEP:
             _flush_workers(handle)

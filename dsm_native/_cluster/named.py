@@ -58,7 +58,7 @@ class NamedObjects(ClusterState):
         from dsm_native._store.sync.locks import Lock, agree
 
         lock = Lock(self._handle, check_object_name(name), bool(reentrant))
-        agree("lock", name, reentrant=(reentrant, lock.reentrant))
+        agree("lock", name, self._handle, reentrant=(reentrant, lock.reentrant))
         return lock
 
     def forget_dead_holders(self, after: Count | None) -> None:
@@ -107,7 +107,7 @@ class NamedObjects(ClusterState):
         from dsm_native._store.sync.locks import Semaphore, agree
 
         opened = Semaphore(self._handle, check_object_name(name), permits, bool(bounded))
-        agree("semaphore", name, bounded=(bounded, bool(opened._settings[1])))
+        agree("semaphore", name, self._handle, bounded=(bounded, bool(opened._settings[1])))
         return opened
 
     def barrier(
@@ -139,7 +139,7 @@ class NamedObjects(ClusterState):
         if action is not None and not callable(action):
             raise UsageError(f"action must be a callable or None, not {action!r}")
         opened = Barrier(self._handle, check_object_name(name), parties, action, timeout)
-        agree("barrier", name, parties=(parties, opened.parties))
+        agree("barrier", name, self._handle, parties=(parties, opened.parties))
         return opened
 
     def event(self, name: str) -> Event:
@@ -242,6 +242,7 @@ class NamedObjects(ClusterState):
         agree(
             "queue",
             name,
+            handle,
             acknowledge=(acknowledge, bool(opened.acknowledge)),
             replication_factor=(replicas, opened.replication_factor),
         )
@@ -300,7 +301,7 @@ class NamedObjects(ClusterState):
             replicas = check_count("replication_factor", replicas, 1, handle.replicas)
         after = None if after is None else check_count("after", after, 0, channels.POSITION_MAX)
         opened = channels.open_public_channel(handle, name, history, ttl_ms, bound, replicas)
-        agree("channel", name, replication_factor=(replicas, opened.replication_factor))
+        agree("channel", name, handle, replication_factor=(replicas, opened.replication_factor))
         for setting, values in opened._retune(history, ttl_ms, bound).items():
             log_setting(handle.name, f"the {setting} of channel {name!r}", *values)
         if after is not None:

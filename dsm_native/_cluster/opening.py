@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, overload
 
+from dsm_native._base.lifetime.refused_starts import record_resumption
 from dsm_native._base.lifetime.stale_segments import clear_expired
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.validation import (
@@ -300,7 +301,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     Raises:
         UsageError: If a setting is invalid, or differs from that of the running cluster. Only
             `linger` can change: the newest value wins and is logged. Also if a backup has
-            replaced the directory of a cluster with unsaved writes.
+            replaced the directory of a cluster with unsaved writes, or if the checkpoint has
+            values of a write-back cache that may be outdated.
         OSError: If the directory for the checkpoints cannot be written or locked.
         StoreFullError: If /dev/shm has no space for a new cluster.
         CorruptError: If the existing segments are corrupt, or all checkpoints to restore from.
@@ -421,6 +423,7 @@ def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingReques
             check_as_visitor(name, settings.check_matches)
         if saving is not None:
             check_as_visitor(name, saving.check)
+        record_resumption(name)
         try:
             handle = Handle.attach(name)
             revive(handle)

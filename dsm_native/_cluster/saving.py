@@ -14,6 +14,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
 from dsm_native._base.lifetime import ending
+from dsm_native._base.lifetime.refused_starts import close_client
 from dsm_native._base.log import log_error, warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import Thread
@@ -398,7 +399,10 @@ class Saving(Residents):
         is_due = self._is_saved and self._has_late_writers and not handle.closed
         if self._has_asked_workers:
             ending.withdraw(handle)
-        handle.close()
+        if self._is_visitor or attached.own() is not None:  # neither keeps the cluster alive
+            handle.close()
+        else:
+            close_client(handle)
         if is_due:
             # After a failure, the cluster stays unsaved, so the guard tries again.
             with (

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
+from types import SimpleNamespace
 
 import pytest
 from processes import await_removal, expect_line, run, segments_of, started
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native._cluster import expiry
+from dsm_native._native.lifetime import header
+from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native.cli import main
 
 PROGRAM = """
@@ -240,3 +245,81 @@ def test_checkpoint_without_data_dir_holds_counters_and_queues(nodeless, tmp_pat
     nodeless.checkpoint(tmp_path)
     with dsm.restore(tmp_path, nodes=1) as cluster:
         assert (cluster.counter("numbers").get(), cluster.queue("orders").get()) == (5, "tea")
+
+
+def open_object(cluster, kind, setting):
+    if kind == "semaphore":
+        return cluster.semaphore("jobs", 2, bounded=setting)
+    if kind == "region":
+        return cluster.region("jobs", allow_pickle=setting)
+    return cluster.array("jobs", 2 + setting)
+
+
+@pytest.fixture
+def is_renewed(name, monkeypatch):
+    """Return whether an opener gets a new cluster once a given time has come."""
+
+    def check(ends):
+        with monkeypatch.context() as patch:
+            patch.setattr(expiry, "time", SimpleNamespace(monotonic=lambda: ends))
+            with dsm.open(name, stripes=16) as cluster:
+                return "old" not in cluster
+
+    yield check
+    main(["stop", name])
+
+
+def leave_lingering(name, kind="semaphore", **settings):
+    """Return the end time of a new cluster."""
+    with dsm.open(name, stripes=16, linger=600, **settings) as cluster:
+        open_object(cluster, kind, False)
+        cluster["old"] = 1
+    with contextlib.closing(attach_reader(name)) as handle:
+        return header.read_seconds(handle.descriptor, "ends") + 0.001
+
+
+@pytest.mark.parametrize("kind", ["semaphore", "region", "array"])
+def test_refused_starts_do_not_extend_the_linger(name, is_renewed, kind):
+    ends = leave_lingering(name, kind)
+    for _ in range(3):
+        with pytest.raises(dsm.UsageError, match="another name"), dsm.open(name) as cluster:
+            open_object(cluster, kind, True)
+    assert is_renewed(ends)
+
+
+@pytest.mark.parametrize(
+    ("ending", "has_failed"),
+    [("raise", True), ("sys.exit(3)", True), ("pass", False), (KILL, False)],
+)
+def test_only_a_failed_exit_after_a_refusal_spares_the_linger(
+    name, execute, is_renewed, ending, has_failed
+):
+    ends = leave_lingering(name)
+    execute(f"try: dsm.open(name).semaphore('jobs', bounded=True)\nexcept ValueError: {ending}")
+    assert is_renewed(ends) == has_failed
+
+
+@pytest.mark.parametrize("when", ["before", "meanwhile", "after"])
+@pytest.mark.parametrize("call", ["open(sys.argv[1])"])
+def test_accepted_client_extends_the_linger_beside_a_refused_one(name, is_renewed, when, call):
+    def visit_if(moment):
+        if when == moment:
+            run(f"import dsm_native as dsm, sys; dsm.{call}", name)
+
+    ends = leave_lingering(name)
+    visit_if("before")
+    with contextlib.suppress(dsm.UsageError), dsm.open(name) as cluster:
+        visit_if("meanwhile")
+        open_object(cluster, "semaphore", True)
+    visit_if("after")
+    assert not is_renewed(ends)
+
+
+def test_refused_service_starts_from_its_directory_after_the_linger(name, tmp_path, monkeypatch):
+    ends = leave_lingering(name, data_dir=tmp_path)
+    with pytest.raises(dsm.UsageError), dsm.open(name, data_dir=tmp_path) as cluster:
+        open_object(cluster, "semaphore", True)
+    monkeypatch.setattr(expiry, "time", SimpleNamespace(monotonic=lambda: ends))
+    with dsm.open(name, data_dir=tmp_path) as cluster:
+        open_object(cluster, "semaphore", True)
+        assert cluster["old"] == 1

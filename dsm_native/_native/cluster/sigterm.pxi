@@ -23,6 +23,7 @@ cdef extern from * nogil:
     #include <stdatomic.h>
     #include <stdio.h>
     #include <stdlib.h>
+    #include <string.h>
     #include <sys/wait.h>
     #include <unistd.h>
     #define DSM__TERM_TICK_MS 50
@@ -166,6 +167,24 @@ cdef extern from * nogil:
       if (status % 256 == 0 && atomic_load(&dsm__failed_pid) == getpid()) exit(1);
     }
     #define dsm__watch_status() on_exit(dsm__replace_status, NULL)
+
+    typedef struct dsm__word { uint64_t offset, value; char path[]; } dsm__word;
+
+    static void dsm__write_if_failed(int status, void *pending) {
+      const dsm__word *word = pending;
+      int file = status % 256 ? open(word->path, O_WRONLY | O_NOFOLLOW | O_CLOEXEC) : -1;
+      if (file < 0) return;
+      (void)!pwrite(file, &word->value, sizeof(word->value), (off_t)word->offset);
+      close(file);
+    }
+
+    static void dsm__write_at_failed_exit(const char *path, uint64_t offset, uint64_t value) {
+      dsm__word *word = malloc(sizeof(dsm__word) + strlen(path) + 1);
+      if (!word) return;
+      word->offset = offset, word->value = value;
+      strcpy(word->path, path);
+      on_exit(dsm__write_if_failed, word);
+    }
     #else
     static void dsm__replace_status(void) {
       if (atomic_load(&dsm__failed_pid) != getpid()) return;
@@ -173,6 +192,7 @@ cdef extern from * nogil:
       _exit(1);
     }
     #define dsm__watch_status() atexit(dsm__replace_status)
+    #define dsm__write_at_failed_exit(path, offset, value) ((void)0)
     #endif
 
     static void dsm__fail_exit(void) {
@@ -198,6 +218,7 @@ cdef extern from * nogil:
     #define dsm__term_release() sem_post(&dsm__term_wakes)
     """
     void dsm__fail_exit() noexcept
+    void dsm__write_at_failed_exit(const char *path, uint64_t offset, uint64_t value) noexcept
     void dsm__term_prepare() noexcept
     void dsm__term_install() noexcept
     void dsm__term_report() noexcept
@@ -289,6 +310,11 @@ def dismiss_sigterm_watchdog():
 def fail_exit():
     """Make this process exit with status 1 instead of 0, unless it calls `os._exit`."""
     dsm__fail_exit()
+
+
+def write_at_failed_exit(bytes path not None, uint64_t offset, uint64_t value):
+    """Write a word to a file if this process exits with another status than 0."""
+    dsm__write_at_failed_exit(path, offset, value)
 
 
 def exit_after(list children):

@@ -25,7 +25,10 @@ FIELDS = {
     "saved_at": (912, 8),
     "saved_visits": (920, 8),
     # These follow the struct. checkpoints/latest.py has the next bytes.
+    "former_ends": (1984, 8),
+    "refused_ends": (1992, 8),
     "held": (2000, 8),
+    "resumed_at": (2008, 8),
     "used_at": (2016, 8),
 }
 CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")

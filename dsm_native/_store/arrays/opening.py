@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from dsm_native._base.lifetime.refused_starts import refuse_setting
 from dsm_native._base.validation import check_count, check_region_name
 from dsm_native._native.arrays.array_directory import create_array
 from dsm_native._native.cluster.handle import Handle
@@ -47,7 +48,7 @@ def open_array(
     while True:
         if array._find() is not None:
             with suppress(KeyNotFoundError):  # deleted meanwhile
-                _compare(array, wanted)
+                _compare(handle, array, wanted)
                 return array
         if sizes is None:
             raise KeyNotFoundError(f"no array {name!r} exists; pass a shape to create it")
@@ -60,7 +61,7 @@ def open_array(
             return array
 
 
-def _compare(array: Array, wanted: dict[str, Any]) -> None:
+def _compare(handle: Handle, array: Array, wanted: dict[str, Any]) -> None:
     for label, value in wanted.items():
         if value is None:
             continue
@@ -70,4 +71,5 @@ def _compare(array: Array, wanted: dict[str, Any]) -> None:
         ):
             continue  # one tile either way
         if has != value:
-            raise UsageError(f"array {array.name!r} exists with {label}={has}, not {value}")
+            problem = f"array {array.name!r} exists with {label}={has}, not {value}"
+            raise refuse_setting(handle, problem)

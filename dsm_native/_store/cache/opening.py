@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
+from dsm_native._base.lifetime.refused_starts import refuse_setting
 from dsm_native._base.validation import EXPIRING, check_count
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
@@ -38,9 +39,10 @@ def check_write_strategy(
             f"write must be 'through' or 'back', with a store= or save= to write to, not {write!r}"
         )
     if write != "back" and handle is not None and FAILURES + name in handle.region_numbers():
-        raise UsageError(
-            f"cache {name!r} exists with write='back', not {write!r}; pass the same backing store "
-            f"and write='back' in every process"
+        raise refuse_setting(
+            handle,
+            f"cache {name!r} exists with write='back', not {write!r}",
+            "pass the same backing store and write='back' in every process",
         )
     return write
 
@@ -104,7 +106,7 @@ def _create_regions(handle: Handle, name: str, replicas: int | None, writes_back
     durable = writes_back or rebuilds or lookup(handle, EXPIRING, name) is not None
     wanted = replicas or (handle.replicas if durable else 1)
     _index, existing, _pickles = handle.open_region(ENTRIES + name, wanted, True, False)
-    agree("cache", name, replication_factor=(replicas, existing))
+    agree("cache", name, handle, replication_factor=(replicas, existing))
     if writes_back:
         cached_region(handle, FAILURES + name)
 
@@ -120,7 +122,8 @@ def expiring_settings(
         UsageError: If the given settings contradict the existing region.
     """
     if name in handle.region_numbers():
-        raise UsageError(f"region {name!r} exists without ttl and max_bytes; use another name")
+        problem = f"region {name!r} exists without ttl and max_bytes"
+        raise refuse_setting(handle, problem, "use another name")
     requested = {
         "ttl": optional_seconds("ttl", ttl),
         "max_bytes": None if max_bytes is None else parse_bytes(max_bytes),
@@ -131,7 +134,7 @@ def expiring_settings(
         regions.put(name, requested, if_version=0)
     existing: dict[str, Any] = regions[name]
     if existing["max_bytes"] is None:
-        agree("region", name, max_bytes=(requested["max_bytes"], None))
+        agree("region", name, handle, max_bytes=(requested["max_bytes"], None))
     newest = existing | {label: value for label, value in requested.items() if value is not None}
     if newest != existing:
         regions[name] = newest

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.lifetime.refused_starts import refuse_setting
 from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._base.validation import check_count, check_level
 from dsm_native._native.cluster.handle import Handle
@@ -102,6 +103,7 @@ def _open_with_settings(
         int(bool(resolver) and not consensus), resolver, consensus, learners or 0,
     )  # fmt: skip
     _check_matches(
+        handle,
         name,
         ("protocol", protocol, protocol_name(has_protocol, rule)),
         ("consistency", consistency, LEVELS[0 if has_protocol else has_level]),
@@ -140,13 +142,11 @@ def _choose_replicas(handle: Handle, requested: int | None, is_group: bool) -> t
     return (), copies
 
 
-def _check_matches(name: str, *settings: tuple[str, Any, Any]) -> None:
+def _check_matches(handle: Handle, name: str, *settings: tuple[str, Any, Any]) -> None:
     for label, requested, found in settings:
         if requested is not None and requested != found:
-            raise UsageError(
-                f"region {name!r} exists with {label}={found!r}, not {requested!r}; omit the "
-                "setting, or use another name"
-            )
+            problem = f"region {name!r} exists with {label}={found!r}, not {requested!r}"
+            raise refuse_setting(handle, problem, "omit the setting, or use another name")
 
 
 def _check_conflict(
@@ -195,9 +195,10 @@ def _set_interval(region: ReplicatedRegion, interval_us: int | None, given: bool
 
     set_interval(region, interval_us)
     if given and read_interval(region) != interval_us:
-        raise UsageError(
+        raise refuse_setting(
+            region._handle,
             f"region {region.name!r} exists with anti_entropy_interval="
-            f"{region.anti_entropy_interval!r}, not {interval_us and interval_us / 1e6!r}"
+            f"{region.anti_entropy_interval!r}, not {interval_us and interval_us / 1e6!r}",
         )
 
 

@@ -65,6 +65,7 @@ def open_atomic(
     agree(
         "atomic",
         name,
+        handle,
         dtype=(None if dtype is None else described.name, array.dtype),
         shape=(None if shape is None else lengths, array.shape),
     )

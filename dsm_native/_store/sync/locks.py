@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dsm_native._base.deadline import time_left
+from dsm_native._base.lifetime.refused_starts import refuse_setting
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of, optional_timeout, parse_count
 from dsm_native._native.primitives.event_loops import current_hub
@@ -183,10 +184,8 @@ class Condition(Guarded):
         self.lock = lock
         self._list = ConditionCore(handle, name, lock._index)
         if self._list._settings[0] != lock._index:
-            raise UsageError(
-                f"condition {name!r} already exists with a lock other than {lock.name!r}; "
-                "open it with its original lock"
-            )
+            problem = f"condition {name!r} already exists with a lock other than {lock.name!r}"
+            raise refuse_setting(handle, problem, "open it with its original lock")
 
     @property
     def name(self) -> str:
@@ -384,8 +383,9 @@ class Condition(Guarded):
         return reattach_object, (self._list._handle.name, "condition", self.name, self.lock)
 
 
-def agree(kind: str, name: str, **settings: tuple[Any, Any]) -> None:
+def agree(kind: str, name: str, handle: Handle | None = None, **settings: tuple[Any, Any]) -> None:
     """Raise UsageError if a requested setting is not None and differs from the existing one."""
     for label, (requested, existing) in settings.items():
         if requested is not None and requested != existing:
-            raise UsageError(f"{kind} {name!r} exists with {label}={existing!r}, not {requested!r}")
+            problem = f"{kind} {name!r} exists with {label}={existing!r}, not {requested!r}"
+            raise refuse_setting(handle, problem)
