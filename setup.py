@@ -46,6 +46,7 @@ HOT = (
     "/channel.pyx",
     "codec.pyx",
     "frozen.pyx",
+    "hash_table.pyx",
     "key_lock.pyx",
     "/lock.pyx",
     "pages.pyx",

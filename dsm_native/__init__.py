@@ -2,6 +2,7 @@
 
 For a parallel script, import `dsm_native.mp` in place of `multiprocessing`. `freeze` gives all its
 workers one read-only copy of a table or a frame, and `share` one writable copy of an array.
+Workers count, sum and search together in a `HashTable`.
 
 A cluster holds named regions of objects, caches, arrays, locks and queues, replicated across its
 node processes. A completed write survives SIGKILL of any process at any instruction.
@@ -151,6 +152,7 @@ if TYPE_CHECKING:
     from dsm_native._values.arrays.geometry import Tile
     from dsm_native._values.frozen.api import freeze, thaw
     from dsm_native._values.frozen.files import open_frozen, save_frozen
+    from dsm_native._values.tables.table import HashTable
     from dsm_native.exceptions import (
         InitializerError,
         QueueEmptyError,
@@ -209,6 +211,7 @@ __all__ = [
     "FrozenList",
     "FrozenSet",
     "HashRing",
+    "HashTable",
     "Holder",
     "InitializerError",
     "KeyLock",
@@ -294,6 +297,7 @@ _EXPORTS = (
     ("_native.cluster.ring", False, "HashRing"),
     ("_native.replication.vector_clock", False, "VectorClock"),
     ("_values.arrays.anonymous", False, "share zeros"),
+    ("_values.tables.table", False, "HashTable"),
     ("_store.arrays.array", False, "Array"),
     ("_values.arrays.geometry", False, "Tile"),
     ("_store.arrays.interop", False, "ArraySegment Notifier"),

@@ -44,6 +44,7 @@ HOMES = {
     "_tasks.shipping.text_files": "_receive_copy",
     "_values.arrays.subclasses": "rebuild_astropy_table set_attributes",
     "_values.frozen.path_references": "_Failure _MissingView load_image",
+    "_values.tables.table": "load_hash_table",
 }
 
 

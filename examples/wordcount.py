@@ -1,39 +1,41 @@
-"""Count the words in many files on the nodes, and compare with a single process.
+"""Count the words of the standard library's sources in one shared table, and kill a worker.
 
-A task stores its file's counts under the keys (word, file). It writes the same values on every run,
-so it can safely be killed and retried. The totals are computed from those counts afterward.
+The killed task has already added its words, and it runs again. `once` keeps them from counting
+twice, so the result equals that of a single process.
 """
 
 import os
 import re
+import signal
 import sysconfig
 from collections import Counter
+from pathlib import Path
 
 import dsm_native as dsm
+import dsm_native.mp as mp
 
 
-def words(path):
-    with open(path, encoding="utf-8") as file:
-        return Counter(re.findall(r"[a-z]{4,}", file.read().lower()))
+def read_words(path):
+    return re.findall(r"[a-z]{4,}", path.read_text("utf-8", "replace").lower())
 
 
-def count_file(path):
-    counts = words(path)
-    dsm.current().region("counts").put_many({(word, path): n for word, n in counts.items()})
-    return len(counts)
+def count_file(counts, kills, path):
+    counts.add(read_words(path), once=path)
+    if path.name == "argparse.py" and kills.claim([path.name])[0]:  # only in the first attempt
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def main():
-    folder = os.path.join(sysconfig.get_paths()["stdlib"], "email")
-    paths = sorted(entry.path for entry in os.scandir(folder) if entry.name.endswith(".py"))
-    with dsm.Cluster(nodes=4, replication_factor=2) as cluster:
-        cluster.map(count_file, paths, retries=1)
-        totals = Counter()
-        for (word, _path), count in cluster.region("counts").items():
-            totals[word] += count
-    print("most frequent:", *(f"{word} {count}" for word, count in totals.most_common(5)))
-    alone = sum(map(words, paths), Counter())
-    print(f"{len(paths)} files; the same as counted by one process: {totals == alone}")
+    library = Path(sysconfig.get_path("stdlib"))
+    paths = [*library.glob("*.py"), *library.glob("*/*.py")]
+    paths = [path for path in paths if path.parent.name not in ("site-packages", "test")]
+    counts, kills = dsm.HashTable(str), dsm.HashTable(str)
+    with mp.Pool(retries=1) as pool:
+        pool.map(lambda path: count_file(counts, kills, path), paths)
+    print("most frequent:", *(f"{word} {count}" for word, count in counts.most_common(5)))
+    alone = Counter(word for path in paths for word in read_words(path))
+    print(f"{len(paths)} files, {alone.total():,} words, workers killed: {len(kills)}")
+    print("the same as counted by one process:", dict(counts.most_common()) == alone)
 
 
 if __name__ == "__main__":

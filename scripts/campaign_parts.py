@@ -49,6 +49,7 @@ def list_c_crash_parts() -> Parts:
         for name in [*scenarios, "random instants"]
     }
     commands["step/cache"] = "make kill-step_cache"
+    commands["step/hashtable"] = "make kill-step_hashtable"
     for number in range(1, 5):
         commands[f"corruption/{number}"] = "make kill-corruption ARGS='--count 25000'"
     return parts | {name: Part(line, KILL_TESTS) for name, line in commands.items()}

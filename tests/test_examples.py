@@ -73,7 +73,11 @@ PROOFS = {
         r"Register: 20 seeds, \d{4} operations, all linearizable",
     ],
     "first_screen": [r"1000 answers, 1000 visits; number 500 took 2 tries"],
-    "wordcount": [r"\d+ files; the same as counted by one process: True"],
+    "wordcount": [
+        r"\d+ files, [\d,]+ words, workers killed: 1",
+        r"the same as counted by one process: True",
+    ],
+    "puzzle_search": [r"181,440 positions; the hardest 2 need 31 moves"],
     "shared_cache": [
         r"killed: 1, answered 7 euro: 15",
         r"queries begun: 2, and for this one: 7 euro",

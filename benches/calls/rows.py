@@ -194,6 +194,12 @@ CALLS = [
     "dsm.zeros(128)",
     "array.fill(0)",
     *on("versions tiles torn stats", "array.$()"),
+    # Hash tables
+    *on("minimum maximum put", "counts.$(['a', 'b'], 1)"),
+    *on("get contains claim", "counts.$(['a', 'b'])"),
+    "counts.add(['a', 'b'], 0)",
+    "counts.delete(['absent'])",
+    *on("counts", "$['a']", "'a' in $", "len($)", "$.most_common(3)", "$.to_numpy()"),
     # Managed objects
     *on("shared_dict", *MAPPING),
     "shared_dict.copy()",
@@ -307,6 +313,8 @@ REASONS = {
     "FrozenDict.elements": ONCE,
     "FrozenDict.most_common": ONCE,
     "FrozenDict.total": ONCE,
+    "HashTable.clear HashTable.copy": ONCE,
+    "HashTable.__iter__": REFUSED,
     "dsm.attach dsm.current dsm.memoize dsm.EtcdURL Manager.* Subscription.* Dashboard.*": ONCE,
     "Cluster.__enter__ Cluster.close Cluster.dashboard Cluster.executor Cluster.subscribe": ONCE,
     "Array.delete Array.notifier Array.shared_memory ArraySegment.open Notifier.*": ONCE,

@@ -59,6 +59,7 @@ FACTORIES = {
     "frozen_dict": lambda s: dsm.FrozenDict(HUNDRED),
     "frozen_list": lambda s: dsm.FrozenList(HUNDRED),
     "frozen_set": lambda s: dsm.FrozenSet(HUNDRED),
+    "counts": lambda s: filled_table(),
     "hundred": lambda s: HUNDRED,
     "cluster": lambda s: filled_cluster(s.cluster),
     "region": lambda s: filled(s.cluster.region("region")),
@@ -120,6 +121,12 @@ FACTORIES = {
 
 def constant(*arguments, **keywords) -> int:
     return 1
+
+
+def filled_table() -> dsm.HashTable:
+    table = dsm.HashTable(str)
+    table.add(HUNDRED.keys())
+    return table
 
 
 def filled_cluster(cluster):

@@ -19,7 +19,7 @@ PUBLISHED_PARTS = (
     *("programs.published", "tasks.pool_grid", "tasks.maps", "tasks.resume", "tasks.hosts"),
     *("tasks.hosts_pool", "tasks.pool_scripts", "arrays.frames", "arrays.large_data"),
     *("arrays.small_pages", "arrays.idle_memory", "programs.examples", "tasks.large_items"),
-    *("sync.streams", "sync.mp_lifetimes"),
+    *("sync.streams", "sync.mp_lifetimes", "tables.programs"),
 )
 OUR_SIDES = ("ours", "fork", "forkserver")
 

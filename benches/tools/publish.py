@@ -23,6 +23,7 @@ from benches.harness.figures import PUBLISHED_PARTS, merge_run, read_figures, wr
 from benches.harness.results import read_results
 from benches.harness.targets import two_digits
 from benches.programs import maps
+from benches.tables import programs as tables
 
 DOCUMENTS = ("README.md", "docs/performance.md")
 MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
@@ -37,8 +38,13 @@ GROUPS = {  # the part of each table of programs, and its programs unless it has
     "frozen": ("programs.frozen", None),
     "training": ("programs.examples", {"train_images"}),
     "video": ("programs.examples", {"track_video"}),
+    **{name: ("tables.programs", {f"table_{name}"}) for name in tables.PROGRAMS},
 }
+TABLE_PEERS = {"duckdb": "DuckDB", "polars": "polars", "standard": "The standard library"}
 HEADLINE_PROGRAMS = (
+    ("Counting word pairs", "pairs", "ours / duckdb", "DuckDB"),
+    ("Summing by id", "sums", "ours / polars", "polars"),
+    ("A breadth-first search", "search", "ours / standard", "The standard library"),
     ("Numeric programs", "numeric", "fork / joblib", "joblib"),
     ("Maps that repeat a large input", "repeating", "fork / joblib", "joblib"),
     ("Unchanged packages from PyPI", "published", "ours / standard", "The standard library"),
@@ -117,6 +123,17 @@ def format_programs(groups: list[str], columns: dict[str, Column], figures: dict
         for program in list_programs(figures, *groups)
     ]
     return format_table(("Program", *columns), lines)
+
+
+def format_tables(figures: dict) -> str:
+    """Return the programs on a hash table, each beside its fastest peer."""
+    lines = []
+    for program in list_programs(figures, *tables.PROGRAMS):
+        peer = min(TABLE_PEERS.keys() & program["time"].keys(), key=program["time"].get)
+        costs = show_costs("ours")(program), f"{TABLE_PEERS[peer]}: {show_costs(peer)(program)}"
+        ratios = (show_ratio(cost, f"ours / {peer}")(program) for cost in ("time", "memory"))
+        lines.append((program["label"], *costs, *ratios))
+    return format_table(("Program", "Ours", "Fastest peer", "Time", "Memory"), lines)
 
 
 def list_joblib_columns(side: str, title: str) -> dict[str, Column]:
@@ -215,6 +232,7 @@ def get_levels(figures: dict) -> dict[str, dict[str, float]]:
 BLOCKS: dict[str, Callable[[dict], str]] = {
     "headline": format_headline,
     "machine": format_machine,
+    "tables": format_tables,
     "numeric": partial(format_programs, ["numeric"], list_joblib_columns("limited", "Limited")),
     "repeating": partial(format_programs, ["repeating"], list_joblib_columns("mpire", "mpire")),
     "uneven": partial(format_programs, ["uneven"], UNEVEN_COLUMNS),

@@ -2,19 +2,7 @@
 #include "lock.h"
 
 #include "../base/crash.h"
-
-/* About three microseconds: longer than most critical sections, shorter than a futex round trip. */
-#define SPIN_ROUNDS 96
-#define SPIN_PAUSES 4
-
-static dsm_os_lock spin(dsm_lock_shm *lock) {
-  for (int round = 0; round < SPIN_ROUNDS; round++) {
-    for (int pause = 0; pause < SPIN_PAUSES; pause++) dsm_cpu_relax();
-    dsm_os_lock result = dsm_os_mutex_try(&lock->mutex);
-    if (result != DSM_OS_LOCK_BUSY) return result;
-  }
-  return DSM_OS_LOCK_BUSY;
-}
+#include "../os/os_spin.h"
 
 /* Waits in slices and checks after each that the holder exists. A sleeper can miss its wake-up if
  * another waiter is killed just before acquiring the lock. */
@@ -50,7 +38,7 @@ static void count_dead_owner(const dsm_call *call, const dsm_lock_shm *lock) {
 dsm_status dsm_lock_take_any(dsm_call *call, dsm_lock_shm *lock, bool *must_repair) {
   dsm_os_lock result = dsm_os_mutex_try(&lock->mutex);
   if (DSM_UNLIKELY(result == DSM_OS_LOCK_BUSY)) {
-    result = spin(lock);
+    result = dsm_os_mutex_spin(&lock->mutex);
     if (result == DSM_OS_LOCK_BUSY && dsm_os_mutex_repair(&lock->mutex))
       result = dsm_os_mutex_try(&lock->mutex);
     if (result == DSM_OS_LOCK_BUSY) result = wait(lock, call->wait_ms);

@@ -10,6 +10,7 @@ Packages:
     caches            the fast paths of caches
     replication       replicated and consensus regions
     arrays            shared arrays
+    hashtable         the calls of `HashTable`
     frozen            frozen containers
     primitives        locks, barriers, queues, channels and counters
     tasks             the tasks of a cluster: mailboxes, bundles and payloads

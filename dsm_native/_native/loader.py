@@ -17,6 +17,7 @@ _BINDINGS = {
     "checkpoints.": "checkpoint frames reload",
     "cluster.": "budget census check handle members nodes ring",
     "frozen.": "data_hash frozen",
+    "hashtable.": "hash_table",
     "managers.": "entries",
     "mp.": "blocks call_queue fifo pipe spool",
     "primitives.": "atomics channel listener lock queue rendezvous sync sync_limit turns",

@@ -246,14 +246,19 @@ def test_filter_finishes_its_output_after_the_runner_has_closed(runner, name, tm
 
 
 @runners_with()
-def test_shared_arrays_are_passed_by_reference_or_refused(submit, runner):
+def test_shared_arrays_and_tables_are_passed_by_reference_or_refused(submit, runner):
     large, small = dsm.zeros((3, 10_000)), dsm.zeros(4)
-    constant = np.broadcast_to(small, 4)
+    constant, table = np.broadcast_to(small, 4), dsm.HashTable(str)
     if runner not in find_runners("references"):
         with pytest.raises(dsm.UsageError, match="writes would be lost"):
             submit(calls.add_to_all, 0, nested=[{"array": small[1:]}])
         assert submit(len, constant).result(TIMEOUT_S) == 4
+        with pytest.raises(dsm.UsageError, match="read-only"):
+            submit(table.add, ["a"]).result(TIMEOUT_S)
         return
+    submit(table.add, ["a"]).result(TIMEOUT_S)
+    submit(dsm.HashTable.add, table, [str(number) for number in range(5000)]).result(TIMEOUT_S)
+    assert (len(table), table["a"]) == (5001, 1)
     submit(calls.add_to_all, large[0]).result(TIMEOUT_S).fill(9)  # a result is a copy
     submit(calls.add_to_all, large[:2], nested=[{"array": small[::-2]}]).result(TIMEOUT_S)
     assert (large.mean(1).tolist(), small.tolist()) == ([2, 1, 0], [0, 1, 0, 1])

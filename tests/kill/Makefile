@@ -1,6 +1,6 @@
 # Kills at every instruction of the release build, and damaged segments under the sanitizers.
 #   make put     every instruction of put and delete: part of `make test`
-#   make quick   the other changes, the cache calls, and a few thousand corruptions: `make kill`
+#   make quick   the other changes, the calls of caches and hash tables, and a few thousand corruptions: `make kill`
 #   make run-step ARGS=...   one program with any arguments, for the parts of `make crash`
 # Leaves nothing in /dev/shm and no process.
 
@@ -21,8 +21,8 @@ CORRUPTION := corruption_main.c corruption_cases.c corruption_trial.c corruption
 CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))
 WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 
-.PHONY: all put rest cache corruption quick run-step run-step_cache run-corruption clean
-all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/corruption
+.PHONY: all put rest cache hashtable corruption quick run-step run-step_cache run-step_hashtable run-corruption clean
+all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/step_hashtable $(BUILD)/corruption
 
 # step <program> <arguments>: builds and runs it, or says why this machine cannot. DSM_MUST_STEP
 # makes the latter a failure.
@@ -38,15 +38,18 @@ rest: $(BUILD)/can_step
 cache: $(BUILD)/can_step
 	$(call step,step_cache,--quick)
 
+hashtable: $(BUILD)/can_step
+	$(call step,step_hashtable)
+
 # A fixed seed, so that a failure repeats. `make crash` draws a new one.
 # The single trial corrupts a region tag beside an unfinished insertion, and lists the keys.
 corruption: $(BUILD)/corruption
 	$(BUILD)/corruption --only 23960 --seed 2693359917
 	$(BUILD)/corruption --count 5000 --seed 56919748
 
-quick: rest cache corruption
+quick: rest cache hashtable corruption
 
-run-step run-step_cache: run-%: $(BUILD)/can_step
+run-step run-step_cache run-step_hashtable: run-%: $(BUILD)/can_step
 	$(call step,$*,$(ARGS))
 
 run-corruption: $(BUILD)/corruption
@@ -67,6 +70,10 @@ $(BUILD)/step: $(STEP) $(wildcard *.h) $(CORE_RELEASE)
 $(BUILD)/step_cache: step_cache.c trace.c snapshot.c $(wildcard *.h) $(CORE_RELEASE)
 	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(filter %.c,$^) $(CORE_RELEASE) -o $@ -lpthread -lm
+
+$(BUILD)/step_hashtable: step_hashtable.c snapshot.c ../c/hashtable_scenario.c $(CORE_RELEASE)
+	@mkdir -p $(@D)
+	$(CC) $(RELEASE) $^ -o $@ -lpthread -lm
 
 $(BUILD)/sanitized/%.o: ../../csrc/%.c Makefile
 	@mkdir -p $(@D)

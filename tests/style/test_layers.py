@@ -21,6 +21,7 @@ MAY_INCLUDE = {
     "stripe": {"stripe", "base", "mem", "os"},
     "repair": {"repair", "stripe", "base", "mem", "os"},
     "object": {"object", "repair", "stripe", "base", "mem", "os"},
+    "hashtable": {"hashtable", "base", "os"},
     "array": {"array", "base", "mem", "os"},
     "transaction": {"transaction", "object", "repair", "stripe", "base", "mem", "os"},
     "checkpoint": {
@@ -69,7 +70,7 @@ PYTHON_ORDER = [
 ]  # fmt: skip
 # The parts of the larger folders, low to high. "*" stands for all modules of the folder itself.
 INNER_ORDERS = {
-    "_values": ["arrays", "frozen"],
+    "_values": ["arrays", "tables", "frozen"],
     "_store": ["*", "regions", "arrays", "sync", "checkpoints", "health", "cache"],
     "_tasks": ["shipping", "nodes", "scheduling", "residents"],
     "_cluster": ["dashboard", "*", "worker", "pools"],
@@ -87,7 +88,7 @@ PROGRAMS = {"dsm_native.node", "dsm_native.resident_main", "dsm_native._guard_ac
 # Otherwise none of its objects can exist. A hook would import it, which slows the start.
 NAMED_ONLY = {
     "validation.py": {"dsm_native._cluster.cluster"},
-    "anonymous.py": {"dsm_native._tasks.shipping.pickling"},
+    "worker_imports.py": {"dsm_native._tasks.shipping.pickling"},
     "call_queue.pyx": {"dsm_native._values.arrays.shared_views"},
     "_reducers.py": {"dsm_native._values.arrays.shared_views"},
     "_worker.py": {"dsm_native._values.arrays.shared_views"},

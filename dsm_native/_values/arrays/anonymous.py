@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Iterable
-from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native import upstream
 from dsm_native._native.parsing import Count
 from dsm_native._values.arrays.geometry import checked_shape
 from dsm_native._values.arrays.memory_files import allocate
 from dsm_native._values.arrays.shared_views import prepare_sending
+from dsm_native._values.arrays.worker_imports import refuse_during_import
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -56,51 +54,11 @@ def zeros(
     sizes = checked_shape(shape) + sample.shape[1:]
     if not (size := math.prod(sizes) * sample.itemsize):
         return np.zeros(sizes, sample.dtype, layout)
-    if _is_worker() and (module := _find_running_import()):
-        raise UsageError(
-            f"cannot call zeros() or share() while a worker imports {module}: the worker would "
-            "get its own array, and share no write with its parent; move the call under `if "
-            '__name__ == "__main__":` or into a function, and pass the array to the tasks as an '
-            "argument or in initargs"
-        )
+    refuse_during_import("zeros() or share()", "array")
     prepare_sending(is_frozen=False)
     extent: Any
     extent, offset = allocate(size)
     return np.ndarray(sizes, sample.dtype, extent, offset, order=layout)
-
-
-def _is_worker() -> bool:
-    import multiprocessing
-
-    return bool(
-        multiprocessing.parent_process()
-        or upstream.is_importing_main(multiprocessing.current_process())
-        or getattr(
-            sys.modules.get("dsm_native._tasks.shipping.pickling"), "is_importing_on_node", bool
-        )()
-        or _is_fork_server()
-    )
-
-
-def _is_fork_server() -> bool:
-    """Return whether this is the process that preloads modules for "forkserver"."""
-    frame: FrameType | None = sys._getframe(1)
-    if "multiprocessing.forkserver" not in sys.modules:
-        return False
-    while frame and frame.f_globals.get("__name__") != "multiprocessing.forkserver":
-        frame = frame.f_back
-    return frame is not None and frame.f_code.co_name != "_serve_one"  # that runs in its children
-
-
-def _find_running_import() -> str | None:
-    """Return the file and line of the innermost module that this worker is importing, or None."""
-    frame: FrameType | None = sys._getframe(1)
-    # The frames below the start of a forked process are those of its parent.
-    while frame and (name := frame.f_globals.get("__name__")) != "multiprocessing.process":
-        if frame.f_code.co_name == "<module>" and name != "__main__" and name in sys.modules:
-            return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        frame = frame.f_back
-    return None
 
 
 def share(array: Any) -> np.ndarray[Any, Any]:

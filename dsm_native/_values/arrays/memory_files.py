@@ -13,6 +13,7 @@ Only the creator of a file allocates from it, and no range is used twice. A view
 show another array. No function waits for a lock.
 
 A `DiskFile` makes a frozen file one extent, so that calls pass its parts in the same way.
+The file of a `HashTable` has one *growing* extent, which stands for all that is added behind it.
 
 The results of `freeze` have their own files, which every process maps copy-on-write. Their creator
 fills them through a temporary shared mapping. No two results share a page, because a private copy
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
 
 PATH_PREFIX = "/memfd:dsm-array-"
 _FROZEN_PREFIX = PATH_PREFIX + "frozen-"
+_GROWING_PREFIX = PATH_PREFIX + "growing-"
 DISK_PREFIX = "disk:"
 ALIGNMENT = 64  # a cache line, so that writers of different arrays do not slow each other down
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -74,6 +76,8 @@ by_address: dict[int, weakref.ref[Extent]] = {}
 _strides: set[int] = set()
 # The `reducer_override` of each type of frozen container, once those are imported.
 reducers: dict[type, Callable[[Any], Any]] = {}
+# The same for each type whose instances own a growing extent.
+owner_reducers: dict[type, Callable[[Any], Any]] = {}
 
 
 class MemoryFile:
@@ -89,7 +93,8 @@ class MemoryFile:
         # The path is random, so that it identifies the file.
         self.path: str = call_system("readlink", os.readlink, self.link)
         self.is_frozen = self.path.startswith(_FROZEN_PREFIX)
-        self.is_packed = os.fstat(descriptor.number).st_size > extent_bytes
+        is_longer = os.fstat(descriptor.number).st_size > extent_bytes
+        self.is_packed = is_longer and not self.path.startswith(_GROWING_PREFIX)
         self.pending: set[int] = set()  # the extents that were pinned when they were unmapped here
         _register(files, self.path, self)
 
@@ -188,6 +193,7 @@ class Extent(SharedMapping):
     index: int
     unused: Iterator[int]  # the unused offsets, in the creator
     is_frozen: bool  # whether it holds results of `freeze`, and then nothing else
+    contents: Any = None  # of a growing extent: the mappings of its whole file
     loan: weakref.ref[Any] | None = None  # see `shared_views.count_new_bytes`
 
     def view(self, offset: int, size: int) -> memoryview:
@@ -250,6 +256,16 @@ def allocate(size: int) -> tuple[Extent, int]:
     """Return an extent and the offset of `size` zero bytes in it, which are backed by memory."""
     _, extent, offset = _allocate(size, size, is_frozen=False)
     return extent, offset
+
+
+def create_growing_extent(length: int) -> Extent:
+    """Return the only extent of an empty file, which its users extend, also beyond the extent."""
+    try:
+        number = create_memfd(_GROWING_PREFIX.removeprefix("/memfd:") + urandom(12).hex())
+        return MemoryFile(OwnedDescriptor(number), length).map_extent(0, is_creator=True)
+    except OSError as error:
+        message = f"cannot create a HashTable: {error.strerror}; check the limits of `ulimit -a`"
+        raise SystemCallError(error.errno, message) from None
 
 
 def allocate_frozen(size: int, backed_bytes: int | None = None) -> tuple[Extent, Extent, int]:

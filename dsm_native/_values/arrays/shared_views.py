@@ -24,6 +24,7 @@ from dsm_native._values.arrays.memory_files import (
     MemoryFile,
     by_address,
     find_extent,
+    owner_reducers,
     reducers,
 )
 from dsm_native._values.arrays.other_picklers import Reducer as Reducer
@@ -75,6 +76,8 @@ def expect_references() -> None:
 
 def needs_reducer(value: Any) -> bool:
     """Return whether a call must not copy this object without showing it to a reducer."""
+    if type(value) in owner_reducers:
+        return True
     if not (by_address or _named) or not (address := _locate(value)):
         return False
     return find_extent(address) is not None or _find_name(value, address) is not None
@@ -98,7 +101,7 @@ def refer(held: list[Any], value: Any) -> Any:
     elif type(value) is Extent:
         held.append(value)
         return _open, describe_extent(value)
-    if reducer := reducers.get(type(value)):
+    if reducer := reducers.get(type(value)) or owner_reducers.get(type(value)):
         return reducer(value)
     if not (address := _locate(value)):
         _refuse_raw_memory(value)

@@ -1,0 +1,1 @@
+"""`HashTable`, whose memory is a growing file of `arrays/memory_files.py`."""
