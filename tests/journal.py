@@ -12,6 +12,8 @@ class Journal:
         self.entries = []
         self.cluster = dsm.current()
         self.cluster.default.add(f"{label} constructed")
+        while f"{label} waits" in self.cluster:
+            time.sleep(0.01)
         if f"{label} fails" in self.cluster:
             raise OSError("no model file")
 

@@ -323,7 +323,7 @@ REASONS = {
     "Channel.delete Channel.__iter__": ONCE,
     "ClusterExecutor.__enter__ ClusterExecutor.broadcast ClusterExecutor.shutdown": ONCE,
     "Cluster.stop_actor DetachedExecutor.__enter__ DetachedExecutor.shutdown": ONCE,
-    "Cluster.forget_dead_holders dsm.batched": ONCE,
+    "Cluster.forget_dead_holders Cluster.restart_actor dsm.batched": ONCE,
     "ActorFuture.interrupt DetachedExecutor.at": REFUSED,
     "Frozen*.__setitem__ Frozen*.__delitem__ Frozen*.*update Frozen*.pop* Frozen*.clear": REFUSED,
     "Frozen*.add Frozen*.append Frozen*.discard Frozen*.extend Frozen*.insert": REFUSED,

@@ -15,6 +15,7 @@ from dsm_native._cluster.state import ClusterState
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
+from dsm_native._native.parsing import Count, Duration
 from dsm_native._store.checkpoints.scope import has_held_tasks
 from dsm_native.exceptions import ClosedError, DSMError
 
@@ -80,7 +81,7 @@ def awaiting_residents(handle: Handle, stops: bool) -> Iterator[None]:
     with contextlib.suppress(DSMError):  # they also exit by themselves
         for key, record in registry.read_all(handle).items():
             if stops or not key.startswith(registry.KEEPER):
-                processes.append(record.process)
+                processes += record.processes
     yield
     if stops or not os.path.exists(f"{FOLDER}/{control_of(handle.name)}"):
         exits.await_exit(processes)
@@ -143,6 +144,9 @@ class Residents(ClusterState):
         *,
         name: str | None = None,
         restart: bool = False,
+        task_timeout: Duration | None = None,
+        max_pending: Count | None = None,
+        overlap: bool = False,
     ) -> Actor[Instance]: ...
 
     @overload
@@ -156,6 +160,9 @@ class Residents(ClusterState):
         *,
         name: str | None = None,
         restart: bool = False,
+        task_timeout: Duration | None = None,
+        max_pending: Count | None = None,
+        overlap: bool = False,
     ) -> Actor[Any]:
         """Create `cls(*args, **kwargs)` in a process of its own, or find the actor of a name.
 
@@ -171,8 +178,16 @@ class Residents(ClusterState):
                 actor already, that one is returned. It restarts first if its code has changed and
                 all its users have exited. A named actor ends with the cluster, and an unnamed one
                 with this process.
-            restart: Whether the constructor runs again after a kill. Only the running call then
-                fails, and the others continue with the new object.
+            restart: Whether the actor is a supervised service. Its constructor runs again after a
+                kill, until it succeeds, and only the running call fails. With a name, it also
+                starts again for a new program, and for a server that reloads with other arguments
+                or environment variables.
+            task_timeout: Seconds after which a running call or batch raises `TaskTimeoutError`, and
+                the process is killed.
+            max_pending: The most calls that may wait, from all processes together. A further call
+                raises `QueueFullError`. If it waits for a future, its own future has that error.
+            overlap: Whether a process that is being replaced serves until the new constructor has
+                returned, and stays if that fails. This needs `restart=True`, and memory for both.
 
         Returns:
             A handle. Each call of a method on it returns a `concurrent.futures.Future`.
@@ -181,18 +196,44 @@ class Residents(ClusterState):
             KeyNotFoundError: If no class is given and the name has no actor.
             UsageError: If an argument is invalid, or the name has an actor of another class or
                 with other arguments.
+            CodeMismatchError: If the actor would have to restart, but another program uses it.
             WorkerLostError: If the process ends during the constructor several times in a row.
             ClosedError: If the cluster is closed.
-            Exception: Any exception of the constructor. No actor remains then.
+            Exception: Any exception of the constructor. A new actor does not remain then.
         """
-        from dsm_native._tasks.residents.actors import open_actor
+        from dsm_native._tasks.residents.actors import check_settings, open_actor
 
-        return open_actor(self._open_handle("open the actor"), cls, args, kwargs, name, restart)
+        handle = self._open_handle("open the actor")
+        settings = check_settings(task_timeout, max_pending, overlap)
+        return open_actor(handle, cls, args, kwargs, name, restart, settings)
+
+    def restart_actor(self, actor: Actor[Any] | str) -> None:
+        """Replace an actor's process, and wait until the new constructor has returned.
+
+        The old process has three seconds to finish its running call, and queued calls go to the
+        new one. All handles stay valid. With `overlap=True`, the old process serves until the new
+        one is ready. Otherwise it ends first, and calls wait meanwhile.
+
+        Args:
+            actor: The actor's handle or name.
+
+        Raises:
+            KeyNotFoundError: If a name is given and has no actor.
+            UsageError: If the argument is not an actor of this cluster, or its own method calls.
+            ClosedError: If the cluster is closed, or the actor has ended for good.
+            WorkerLostError: If the new process ends during the constructor.
+            Exception: Any exception of the constructor. With `overlap=True`, the old process
+                stays. Otherwise calls raise `InitializerError` until a later attempt succeeds.
+        """
+        from dsm_native._tasks.residents.actors import restart_actor
+
+        restart_actor(self._open_handle("restart the actor"), actor)
 
     def stop_actor(self, actor: Actor[Any] | str) -> None:
         """End an actor's process and free its name. Stopping a handle twice is harmless.
 
-        Unfinished and later calls raise `ClosedError`.
+        Unfinished and later calls raise `ClosedError`. The handles of a named actor with
+        `restart=True` work again once a process has created it again.
 
         Args:
             actor: The actor's handle or name.

@@ -20,6 +20,7 @@ ACROSS_HOSTS = {
     "forget_dead_holders": "lock(name) alone, because etcd frees the locks of dead holders",
     "recover_from": "`etcdctl snapshot restore`",
     "regions": "region(name), which needs no creation; `etcdctl get --prefix` lists the keys",
+    "restart_actor": "an actor of Dask or Ray",
     "semaphore": "lock(name), or queue(name, acknowledge=True) that one process fills with an item "
     "for each permit; take() acquires a permit, and nack() releases it",
     "stop_actor": "an actor of Dask or Ray",

@@ -221,9 +221,12 @@ def test_workers_that_start_together_share_one_new_process(unit, deploy):
     assert "still in use" not in unit.log
 
 
-def test_outdated_actor_never_answers_if_its_replacer_dies_before_the_signal(deploy):
+def test_outdated_actor_never_answers_if_its_replacer_dies_after_its_request(deploy):
     deploy("module")
-    dies = "os.kill = lambda *_: (os.write(1, b'answer none\\n'), os._exit(0))\n"
+    dies = """
+from dsm_native._tasks.residents import actor_opening
+actor_opening.warn = lambda *_: (os.write(1, b'answer none\\n'), os._exit(0))
+"""
     assert deploy("module", dies + ASK, code=1) == "none"
     assert deploy("module", code=1) == "1 1"
 

@@ -149,6 +149,7 @@ def actors_and_detached_tasks(cluster: dsm.Cluster) -> None:
     path = cluster.actor(Path, ("model",), name="path")
     assert_type(path, Actor[Path])
     assert_type(cluster.actor(name="path").exists(), ActorFuture[Any])
+    cluster.restart_actor(path)
     cluster.stop_actor(path)
     cluster.executor(result_ttl=60)  # type: ignore[call-overload]
     cluster.actor()  # type: ignore[call-overload]

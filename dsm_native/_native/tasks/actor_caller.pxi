@@ -34,6 +34,8 @@ cpdef settle_call(future, kind, data=None):
 cdef int send(object link, object future, object body) except -1:
     link._number = future._number = number = link._number + 1
     try:
+        if link._max_pending is not None:
+            link._admit(future)
         sent = link.sent
         sent.append(future)
         head = CALL.pack(link.caller.identity, number, hash64(future._method.encode()))
@@ -44,6 +46,8 @@ cdef int send(object link, object future, object body) except -1:
             link._queue.put(join(head, body))
     except BaseException as error:
         settle_call(future, ERROR, error)
+        if not isinstance(error, QueueFullError):
+            link._withdraw(number)
         raise
     return 0
 
@@ -66,9 +70,8 @@ class LinkCore:
     def call(self, method, tuple args, dict kwargs):
         """Send a call, or hold it until the futures among the arguments are done."""
         cdef bint is_plain = True, has_inputs = False
-        fields = self._records.get(self.key)
-        if fields is None or fields != self._fields:
-            self._check_record(fields)
+        if version_of(self._records, self.key) != self._version:
+            self._check_record()
         future, inputs = self._create_future(self, method), None
         for value in (*args, *kwargs.values()) if kwargs else args:
             if not is_atom(value):

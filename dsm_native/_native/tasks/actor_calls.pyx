@@ -17,8 +17,10 @@ from dsm_native._native.checkpoints.frames import hash64
 from dsm_native._native.replication.groups import any_stamps
 from dsm_native._native.values import stored_names
 from dsm_native._native.values.pickles import get_pid
+from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import (
-    ClosedError, CorruptError, DSMError, LockTimeoutError, QueueEmptyError, StoreFullError,
+    ClosedError, CorruptError, DSMError, LockTimeoutError, QueueEmptyError, QueueFullError,
+    StoreFullError,
 )
 
 # The kinds of outcomes. The data of a RESULT is a pickle and its buffers. That of a FAILURE comes

@@ -67,15 +67,31 @@ class ServerCore:
         return start(self, item)
 
     def _extend_batch(self, list calls, Py_ssize_t max_size):
-        """Start the calls of the same method that are next in the queue."""
-        queue = self._calls
+        """Start the waiting calls of the same method, as far as each caller's order allows."""
+        cdef Call call
+        cdef Py_ssize_t size = 1  # cancelled calls only get their reply with the batch
+        cdef dict passed_over = self._passed_over
+        queue, backlog, tag = self._calls, self._backlog, (<Call?>calls[0]).tag
+        while size < max_size and passed_over:
+            call = backlog.start_next(tag)
+            if call is None:
+                break
+            calls.append(call)
+            size += call.method is not None
+        if size == max_size or (passed_over and backlog.is_full):
+            return
         try:
-            for _ in range(min(max_size - len(calls), <Py_ssize_t>queue._counts()[0])):
+            for _ in range(<Py_ssize_t>queue._counts()[0]):
                 item = queue.get(False)
-                if CALL.unpack_from(split(item)[0])[2] != (<Call?>calls[0]).tag:
-                    self._postpone(item)
+                caller, _number, its_tag = CALL.unpack_from(split(item)[0])
+                if its_tag == tag and caller not in passed_over:
+                    call = start(self, item)
+                    calls.append(call)
+                    size += call.method is not None
+                    if size == max_size:
+                        break
+                elif not backlog.add(item):
                     break
-                calls.append(start(self, item))
         except (QueueEmptyError, LockTimeoutError, CorruptError):
             pass
 

@@ -24,6 +24,8 @@ _OUTER_FILES = [
     f"{PACKAGE_PARENT}/dsm_native/{name}"
     for name in (
         "_cluster/worker/runner.py",
+        "_tasks/residents/actor_process.py",
+        "_tasks/residents/batching.py",
         "_tasks/scheduling/deputies.py",
         "scale/_batches.py",
         "scale/_messages.py",

@@ -48,6 +48,7 @@ from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.nodes.status import ExitWatch, identify_process
 from dsm_native._tasks.residents import actor_records, messages, registry
+from dsm_native._tasks.residents.actor_admission import Admission
 from dsm_native._tasks.residents.actor_records import NAMED, PROGRESS
 from dsm_native._tasks.residents.futures import CANCELLED, ERROR, ResidentFuture
 from dsm_native._tasks.residents.registry import Resident
@@ -63,6 +64,8 @@ from dsm_native.exceptions import (
     DSMError,
     ForkedError,
     InitializerError,
+    QueueFullError,
+    TaskTimeoutError,
     UsageError,
     WorkerLostError,
 )
@@ -194,14 +197,34 @@ class Link(LinkCore, messages.Encoding):
         # Calls that wait for a future among their arguments, and the calls that follow them.
         self._held: deque[tuple[ActorFuture[Any], Sources, messages.Body]] = deque()
         self._starts = 0  # of the actor, when the last empty call was sent
-        self._fields: Any = None  # the actor's record, when it was last found usable
+        self._version: int | None = None  # of the actor's record, when it was last found usable
+        self._max_pending: int | None = None
+        self._admission = Admission(
+            self._handle, caller.identity, bytes.fromhex(actor_id), self._queue
+        )
         self._watches: deque[ExitWatch] = deque(maxlen=2)  # of its latest processes
 
-    def _check_record(self, fields: Any) -> None:
-        if error := self._find_error(fields and Resident(*fields)):
-            raise error
-        self._fields = fields
-        self._watch_process(Resident(*fields))
+    def _check_record(self) -> None:
+        record, version = registry.read(self._handle, self.key)
+        if (error := self._find_error(record)) or record is None:
+            if isinstance(error, InitializerError):  # the next attempt may be due
+                actor_records.try_supervise(self._handle, self.key, is_awaited=True)
+            raise error or ClosedError()
+        self._max_pending, self._version = record.settings.max_pending, version
+        self._watch_process(record)
+
+    def _admit(self, future: ActorFuture[Any]) -> None:
+        limit = self._max_pending
+        if limit and future._method and not self._admission.admit(future._number, limit):
+            raise QueueFullError(
+                f"cannot call {self.title}.{future._method}(): max_pending={limit} calls are "
+                "waiting for the actor; refuse the request, or try again later"
+            )
+
+    def _withdraw(self, number: int) -> None:
+        if self._max_pending:
+            with contextlib.suppress(DSMError):  # it then counts until a later call starts
+                self._admission.withdraw(number)
 
     def _hold(self, future: ActorFuture[Any], sources: Sources, body: messages.Body) -> None:
         # The caller may change its arrays meanwhile.
@@ -275,13 +298,20 @@ class Link(LinkCore, messages.Encoding):
         if not number:
             self._send_held()
             return
-        mark = self._progress_key, number
-        use_headroom(self._handle, self._progress.put, mark, True)
-        # The actor records the start and then looks for the mark, so one side sees the other.
-        if self.started()[0] < number or not discard(self._progress, mark):
+        if self._prevent_start(number):
             future._settle(CANCELLED)
         elif self.key.startswith(NAMED) and (record := registry.read(self._handle, self.key)[0]):
             future._is_awaited &= not record.restarts
+
+    def _prevent_start(self, number: int) -> bool:
+        """Make the actor skip a call that was sent. Return False if it has started."""
+        mark = self._progress_key, number
+        use_headroom(self._handle, self._progress.put, mark, True)
+        # The actor records the start and then looks for the mark, so one side sees the other.
+        if self.started()[0] >= number and discard(self._progress, mark):
+            return False
+        self._withdraw(number)
+        return True
 
     def _watch_process(self, record: Resident) -> None:
         if not self._watches or self._watches[-1].process != record.process:
@@ -301,24 +331,34 @@ class Link(LinkCore, messages.Encoding):
         cause = f" (pid {pid}; {ending})" if ending else ""
         record, _ = registry.read(self._handle, self.key)
         remedy = "the actor restarts, so repeat the call if that is safe"
+        remedy = remedy if record and record.restarts else _CREATE_AGAIN
+        title = f"the call of {self.title}.{future._method}()"
+        if timeout := record and record.find_timeout(pid):
+            return TaskTimeoutError(
+                f"{title} ran for longer than task_timeout={timeout[0]:g} s, so the actor's "
+                f"process (pid {pid}) was killed; {remedy}{timeout[1]}",
+                pid=pid,
+                ending=ending,
+            )
         return WorkerLostError(
-            f"the call of {self.title}.{future._method}() was lost: the actor's process ended "
-            f"during it{cause}; {remedy if record and record.restarts else _CREATE_AGAIN}",
+            f"{title} was lost: the actor's process ended during it{cause}; {remedy}",
             pid=pid,
             ending=ending,
         )
 
     def _find_error(self, record: Resident | None) -> DSMError | None:
-        """Return the reason that the actor will run no more calls, if there is one."""
+        """Return the reason that the actor runs no calls, if there is one."""
         if record is None or record.id != self.id or is_asked(self._handle, ACTORS):
             return ClosedError(
                 f"cannot call the actor of {self.title}: it was stopped, or its creator has "
                 "exited; create it again with Cluster.actor"
             )
         if record.failure is not None:
+            remedy = "create it again with Cluster.actor"
+            remedy = remedy if record.has_failed else "it is tried again, so repeat the call later"
             return InitializerError(
-                f"cannot call the actor of {self.title}: it could not be restarted; create it "
-                f"again with Cluster.actor. The cause:\n{record.failure[1]}"
+                f"cannot call the actor of {self.title}: its constructor has failed in a restart; "
+                f"{remedy}. The cause:\n{record.failure[1]}"
             )
         if record.is_lost:
             pid = record.process[0]
@@ -342,17 +382,22 @@ class Link(LinkCore, messages.Encoding):
         self.caller.drain()  # it holds all replies that preceded the observations above
         if isinstance(error, WorkerLostError) and number:
             self.deliver(number, LOST, pid)
-        if error is not None or record is None:
+        is_retried = isinstance(error, InitializerError) and record and not record.has_failed
+        if (error is not None and not is_retried) or record is None:
             self.fail_all(error or ClosedError())
             if record is None or record.id != self.id:
                 self.caller.links.pop(self.id, None)
-            self._fields = None
+            self._version = None
             actor_records.delete_queue(self._queue)
             return
         if is_dead and number and registry.read(self._handle, self.key)[0] == record:
             self.deliver(number, LOST, pid)
         self._watch_process(record)
-        if record.starts != self._starts:
+        if error is not None:  # the queue stays for the next process, which must skip these calls
+            for future in self.sent.copy():
+                if future._state == "PENDING" and self._prevent_start(future._number):
+                    future._settle(ERROR, error)
+        elif record.starts != self._starts:
             with self._lock:
                 self._send(ActorFuture(self, ""), _NO_BODY)
             self._starts = record.starts

@@ -8,6 +8,7 @@ code is stored, when it was written, and the values that a program computes at e
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import sys
 import zlib
@@ -35,6 +36,7 @@ class Definitions(NamedTuple):
 
 
 # By module: the name of its outermost regular package, its path relative to that, and its checksum.
+# If the program has told the import where to look, the name is empty and the path is the file's.
 Modules = dict[str, tuple[str, str, int]]
 
 
@@ -116,9 +118,14 @@ def _get_file(name: str) -> str:
     return ""
 
 
-def describe_modules(names: Iterable[str]) -> Modules:
-    """Describe imported modules, except those of Python and of this package."""
-    found = {}
+def describe_modules(names: Iterable[str], path: list[str]) -> Modules:
+    """Describe imported modules, except those of Python and of this package.
+
+    Args:
+        names: The modules.
+        path: The `sys.path` with which this process has started.
+    """
+    found, is_on_path = {}, functools.cache(lambda root: _is_found_by_name(root, path))
     for name in names:
         words = name.split(".")
         if words[0] in sys.stdlib_module_names or words[0] == "dsm_native":
@@ -126,18 +133,31 @@ def describe_modules(names: Iterable[str]) -> Modules:
         if (file := _get_file(name)) and (checksum := _hash_file(file)) is not None:
             packages = (".".join(words[:count]) for count in range(1, len(words)))
             root = next(filter(_get_file, packages), name)
-            folder = os.path.dirname(_get_file(root)) or "."
-            found[name] = root, os.path.relpath(file, folder), checksum
+            if is_on_path(root):
+                folder = os.path.dirname(_get_file(root)) or "."
+                found[name] = root, os.path.relpath(file, folder), checksum
+            else:  # the next release may have its own copy, below another working directory
+                relative = os.path.relpath(file)
+                found[name] = "", file if relative.startswith("..") else relative, checksum
     return found
 
 
-def _locate(name: str) -> str:
-    """Return the file that this process has imported or would import for a module, or ""."""
-    if file := _get_file(name):
-        return file
+def _is_found_by_name(name: str, path: list[str]) -> bool:
+    """Return whether an import with this path would load the file that the module has."""
+    if file := _search(name, path):
+        return os.path.realpath(file) == os.path.realpath(_get_file(name))
+    for finder in sys.meta_path:  # such as that of an editable installation
+        with contextlib.suppress(Exception):
+            if finder is not PathFinder and (spec := finder.find_spec(name, None)):
+                return spec.origin == _get_file(name)
+    return False
+
+
+def _search(name: str, path: list[str]) -> str:
+    """Return the file that an import with this path would load for a module, or ""."""
     *packages, last = name.split(".")
     with contextlib.suppress(TypeError):  # `sys.path` may contain any object
-        spec = PathFinder.find_spec(last, [os.path.join(one, *packages) for one in sys.path])
+        spec = PathFinder.find_spec(last, [os.path.join(one, *packages) for one in path])
         if spec is not None:
             return spec.origin or ""
     return ""
@@ -145,10 +165,16 @@ def _locate(name: str) -> str:
 
 def find_changed_module(modules: Modules) -> str:
     """Return the file of a module that has other contents for this process, or ""."""
-    roots = {root: _locate(root) for root in {entry[0] for entry in modules.values()}}
+    names = {entry[0] for entry in modules.values()} - {""}
+    roots = {root: _get_file(root) or _search(root, sys.path) for root in names}
     for name, (root, path, checksum) in modules.items():
-        file = roots[root] if name == root else os.path.join(os.path.dirname(roots[root]), path)
-        if roots[root] and _hash_file(file) not in (None, checksum):
+        if not root:
+            file = path
+        elif name == root or not roots[root]:
+            file = roots[root]
+        else:
+            file = os.path.join(os.path.dirname(roots[root]), path)
+        if file and _hash_file(file) not in (None, checksum):
             return file
     return ""
 

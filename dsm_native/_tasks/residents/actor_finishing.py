@@ -13,17 +13,11 @@ from typing import Any
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.exit_steps import add_step, announce_wait, is_exit_interrupted, is_exit_normal
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.lifetime import header
 from dsm_native._store import attached
 from dsm_native._tasks.residents.actor_calls import ActorFuture, Caller, list_callers
-from dsm_native._tasks.residents.actor_records import NAMED
+from dsm_native._tasks.residents.actor_records import NAMED, is_endless
 from dsm_native._tasks.scheduling.ctrl_c import cancelers
 from dsm_native.exceptions import DSMError
-
-
-def _stays(handle: Handle) -> bool:
-    is_endless = header.read_seconds(handle.descriptor, "linger") > header.LINGER_MAX_S
-    return is_endless and not header.has_owner(handle.descriptor)
 
 
 def _select_callers(handle: Handle | None) -> list[Caller]:
@@ -33,7 +27,7 @@ def _select_callers(handle: Handle | None) -> list[Caller]:
 
 
 def _list_calls(caller: Caller) -> list[ActorFuture[Any]]:
-    stays = _stays(caller.handle)
+    stays = is_endless(caller.handle)
     links = [one for one in [*caller.links.values()] if not (stays and one.key.startswith(NAMED))]
     return [one for link in links for one in link.list_calls() if one._method]  # no empty call
 

@@ -1,11 +1,12 @@
 """The process of an actor: it constructs the object and runs the queued calls in order.
 
-The consecutive calls of a batched method run together (batching.py). All are marked as started
-before the method runs, and are answered in order. The call that ends a batch has left the queue,
-so it is stored apart until it starts. A successor then finds it after a kill.
+The waiting calls of a batched method run together (batching.py). All are marked as started before
+the method runs, and are answered in order. The calls that a batch passes over run next
+(actor_backlog.py).
 
 The process attaches as a visitor, so it does not keep the cluster alive. A thread ends it when
-the cluster has stopped or its record is gone, even during a call.
+the cluster has stopped or its record is gone, even during a call. A process that is being replaced
+first finishes its call (actor_replacement.py).
 
 If SIGTERM is part of its unit's stop, the actor continues so that the unit's clients can finish
 their requests. One with `restart=True` exits as soon as it is idle, because a successor can serve
@@ -43,10 +44,9 @@ from dsm_native._native.tasks.actor_calls import (
     Call,
     ServerCore,
     Spinner,
-    split,
 )
 from dsm_native._native.values.pickles import get_pid
-from dsm_native._native.waiting import process_self
+from dsm_native._native.waiting import process_self, version_of
 from dsm_native._store import attached
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.sync.queues import Queue
@@ -57,6 +57,7 @@ from dsm_native._tasks.residents import (
     actor_calls,
     actor_code,
     actor_records,
+    actor_replacement,
     actor_updates,
     batching,
     exits,
@@ -64,11 +65,13 @@ from dsm_native._tasks.residents import (
     registry,
     upkeep,
 )
-from dsm_native._tasks.residents.actor_records import CONSTRUCTORS, NEXT, PROGRESS
+from dsm_native._tasks.residents.actor_backlog import Backlog
+from dsm_native._tasks.residents.actor_deadlines import Deadline
+from dsm_native._tasks.residents.actor_records import CONSTRUCTORS
 from dsm_native._tasks.residents.futures import encode_failure
+from dsm_native._tasks.residents.registry import PROGRESS
 from dsm_native._tasks.residents.shared_parts import SharedParts
 from dsm_native._tasks.residents.storage import discard, use_headroom
-from dsm_native._tasks.scheduling.outcomes import failure
 from dsm_native._tasks.shipping import definitions
 from dsm_native.exceptions import (
     ClosedError,
@@ -99,18 +102,22 @@ class ActorProcess(ServerCore, messages.Encoding):
         self._identity, self._pid = bytes.fromhex(actor_id), os.getpid()
         self._calls = actor_records.queue_of(handle, self._identity)
         self._progress = cached_region(handle, PROGRESS)
+        self._records, self._version = cached_region(handle, registry.RECORDS), 0
         self._replies: dict[bytes, Queue[Any]] = {}  # by caller
         self._parts = SharedParts(handle)
-        self._next_key = self._identity * 2, NEXT
-        self._next: Any = None  # the item of the call that has ended a batch
+        self._backlog = Backlog(handle, self._identity, self._start)
+        self._passed_over = self._backlog.callers
+        self._deadline: Deadline | None = None
         self._parameters: dict[Any, batching.Parameters] = {}  # by function
         self._is_cleanup_due = True  # the watching thread asks the main thread for it
         self._instance: Any = None
         self._loop: Any = None  # runs the methods that are coroutine functions
-        self._is_stopped = self._restarts = False
+        self._is_stopped = self._is_outdated = self._is_serving = self._restarts = False
+        self._has_left = False  # whether the main thread has begun to exit
         self._exit_at = math.inf  # set when a stopping unit has no client left
         self._module_names: set[str] = set()
         self._modules: actor_code.Modules = {}
+        self._path: list[str] = []  # `sys.path` before the program's code has run
 
     def run(self, launch_key: str, limit_exit: Callable[[], None]) -> None:
         """Construct the object and serve its calls, unless the record has another launch by now.
@@ -125,6 +132,8 @@ class ActorProcess(ServerCore, messages.Encoding):
             Thread(self._watch, (limit_exit,), name="dsm actor watch").start()
             with contextlib.suppress(ClosedError):
                 self._serve_calls()
+                actor_replacement.hand_over(self._handle, self._key)
+            self._has_left = True
 
     def drop_object(self) -> None:
         """Release this process's reference to the actor's object."""
@@ -143,15 +152,24 @@ class ActorProcess(ServerCore, messages.Encoding):
         return exits.describe_kill(self._pid, exits.EXITING if is_exiting else "")
 
     def _serve_calls(self) -> None:
-        if not self._construct():
+        record = self._construct() and actor_replacement.await_turn(self._handle, self._key)
+        if not record:
             return
+        self._is_serving, self._restarts = True, record.restarts
+        if record.settings.task_timeout:
+            self._deadline = Deadline(
+                self._handle, self._key, self._id, record.settings.task_timeout
+            )
         if sigterm.install(False):  # or the constructor has installed a handler
             lock = unit.FIRST_BYTE + unit.NO_BACKGROUND_STARTS + unit.find_unit()
             arguments = self._handle.descriptor, lock
             Thread(sigterm.limit_postponement, arguments, name="dsm actor stop").start()
         spinner = Spinner(self._calls)
-        run_step(self._handle, "read the next call of an actor", self._restore_next)
-        while not self._is_stopped:
+        while not run_step(self._handle, "read the next calls of an actor", self._backlog.restore):
+            if self._is_stopped or self._is_outdated:
+                return
+            time.sleep(SLICE_S)
+        while not (self._is_stopped or self._is_outdated):
             try:
                 item = self._take_call(spinner)
             except (QueueEmptyError, LockTimeoutError, CorruptError):  # keep the object
@@ -159,12 +177,26 @@ class ActorProcess(ServerCore, messages.Encoding):
                     self._is_cleanup_due = False
                     run_step(self._handle, "free the lost calls of an actor", self._free_lost_calls)
                 continue
+            if version_of(self._records, self._key) != self._version and self._is_replaced():
+                if item is None or self._backlog.add(item):
+                    break
+                item = None  # no successor would find it
             self._serve(item)
             del item
 
+    def _is_replaced(self) -> bool:
+        """Read the record, so that no call starts here after a replacement has begun."""
+        with contextlib.suppress(DSMError):  # the watching thread reads it too
+            record, self._version = registry.read(self._handle, self._key)
+            return record is not None and record.outdated == process_self()
+        return False
+
     def _take_call(self, spinner: Spinner) -> Any:
-        """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""
-        has_call = self._next is not None or spinner.spin()
+        """Return the next call with SIGTERM postponed, or raise QueueEmptyError.
+
+        None stands for the oldest call of the backlog.
+        """
+        has_call = bool(self._passed_over) or spinner.spin()
         if sigterm.postpone():
             for cluster in _list_writing_back():
                 cluster._flush_abruptly()
@@ -184,25 +216,7 @@ class ActorProcess(ServerCore, messages.Encoding):
         return item
 
     def _get(self, timeout: float) -> Any:
-        if self._next is None:
-            return self._calls.get(True, timeout)
-        discard(self._progress, self._next_key)
-        item, self._next = self._next, None
-        return item
-
-    def _restore_next(self) -> None:
-        if (item := self._progress.get(self._next_key)) is not None:
-            caller, number, _ = CALL.unpack_from(split(item)[0])
-            if number > self._progress.get(caller + self._identity, 0) >> PID_BITS:
-                self._next = item
-
-    def _postpone(self, item: Any) -> None:
-        """Retain a call until the running batch is done. In a full store, a kill loses it."""
-        self._next = item
-        if type(item) is tuple and item[1]:
-            item = item[0], [*map(pickle.PickleBuffer, item[1])]
-        with contextlib.suppress(DSMError):
-            self._progress.put(self._next_key, item)
+        return None if self._passed_over else self._calls.get(True, timeout)
 
     def _limit_last_call(self) -> None:
         if self._exit_at == math.inf:
@@ -212,38 +226,44 @@ class ActorProcess(ServerCore, messages.Encoding):
         elif time.monotonic() > self._exit_at:
             sigterm.terminate()
 
-    def _publish_modules(self) -> None:
-        """Let later creators compare the modules that were imported since the last call."""
+    def _describe_modules(self) -> None:
         known, self._module_names = self._module_names, set(sys.modules.copy())
         if self._key.startswith(actor_records.NAMED):
-            self._modules |= actor_code.describe_modules(self._module_names - known)
+            self._modules |= actor_code.describe_modules(self._module_names - known, self._path)
+
+    def _publish_modules(self) -> None:
+        """Let later creators compare the modules that were imported since the last call."""
+        self._describe_modules()
+        if self._key.startswith(actor_records.NAMED):
             actor_updates.publish_modules(self._handle, self._launch_key, self._modules)
 
     def _construct(self) -> bool:
         try:
             record = registry.read(self._handle, self._key)[0] or registry.Resident(self._id)
-            self._restarts = record.restarts
-            launch = pickle.loads(cached_region(self._handle, registry.LAUNCHES)[record.launch_key])
+            keys = record.launch_key, record.constructor_key
+            launch_key, call_key = keys if record.process == process_self() else record.target[0]
+            launch = pickle.loads(cached_region(self._handle, registry.LAUNCHES)[launch_key])
             definitions.install_on_node()
             take_over(launch.environment)
+            self._path = list(sys.path)
             output.forward()
-            constructors = cached_region(self._handle, CONSTRUCTORS)
-            cls, args, kwargs = pickle.loads(constructors[record.constructor_key])
-            self._publish_modules()  # the files may change during a slow constructor
+            cls, args, kwargs = pickle.loads(cached_region(self._handle, CONSTRUCTORS)[call_key])
+            self._describe_modules()  # the files may change during a slow constructor
             self._instance = cls(*args, **kwargs)
             output.flush()
             self._publish_modules()
         except BaseException as error:
-            registry.update_own(self._handle, self._key, failure=failure(error))
-            return False
-        return registry.update_own(self._handle, self._key, failed_starts=0)
+            return actor_replacement.report_constructor(self._handle, self._key, error)
+        return actor_replacement.report_constructor(self._handle, self._key, None)
 
     def _serve(self, item: Any) -> None:
         output.mark_call_start()
-        call = self._start(item)
-        calls = [call]
+        call = self._backlog.start_oldest() if item is None else self._start(item)
+        calls, deadline = [call], self._deadline
         if call.method is not None:
             try:
+                if deadline is not None:
+                    deadline.start()
                 method = getattr(self._instance, call.method)
                 if max_size := batching.get_max_size(method):
                     self._extend_batch(calls, max_size)
@@ -260,6 +280,8 @@ class ActorProcess(ServerCore, messages.Encoding):
                         call.fail(encoded)
         if get_pid() != self._pid:  # a child that the method forked has returned from it
             os._exit(0)
+        if deadline is not None:
+            run_step(self._handle, "end the time of an actor's call", deadline.stop)
         output.flush()
         if len(sys.modules) != len(self._module_names):
             run_step(self._handle, "describe the modules of an actor", self._publish_modules)
@@ -340,7 +362,10 @@ class ActorProcess(ServerCore, messages.Encoding):
         if self._handle.closed or not os.path.exists(f"{FOLDER}/{control_of(self._handle.name)}"):
             return False
         record = actor_records.supervise(self._handle, self._key)
-        return record is not None and record.process == process_self()
+        if record is None or process_self() not in record.processes:
+            return False
+        self._is_outdated = record.outdated == process_self()
+        return self._is_serving or not self._is_outdated
 
     def _stop_if_unwanted(self) -> None:
         self._is_stopped = not self._is_wanted()
@@ -352,7 +377,7 @@ class ActorProcess(ServerCore, messages.Encoding):
                 ending.await_stop(self._handle, ending.ACTORS)
                 break
             run_step(self._handle, "check the record of an actor", self._stop_if_unwanted)
-            if self._is_stopped:
+            if self._is_stopped or self._has_left:
                 break
             if sigterm.is_received():
                 run_step(self._handle, "end the last call of an actor", self._limit_last_call)

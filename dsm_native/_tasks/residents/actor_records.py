@@ -9,13 +9,17 @@ next one, which takes effect when the actor has no process and the earlier creat
 An actor without `restart=True` is *lost* when its process dies after the constructor. Its record
 stays to explain that, until a creator replaces it by one with a new id.
 
+The record has the failure of a constructor. That is final unless the actor has `restart=True`
+and has served before. It is then tried again, and the failure stays until one returns.
+
 Each calling process has a queue for replies. PROGRESS holds these keys:
 
     caller                  present while the caller's queue may exist
     caller + actor id       the number of the caller's latest started call, and the actor's pid
     (the same, a number)    that call is to be cancelled; the process that deletes the key decides
     process + actor id      0, for a user that need not be a caller (actor_updates.py)
-    (actor id twice, NEXT)  a call that ended a batch: it has left the queue, and has not started
+    (actor id twice, n)     a call that a batch has passed over (actor_backlog.py)
+    (actor id twice, text)  the state of actor_admission.py and of actor_deadlines.py
 """
 
 from __future__ import annotations
@@ -28,13 +32,16 @@ from typing import Any
 from dsm_native._base.background import run_step
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.lifetime import header
 from dsm_native._native.tasks.actor_calls import CALL
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._store.sync.queues import Queue
 from dsm_native._tasks.residents import exits, registry
-from dsm_native._tasks.residents.registry import KEEPER, LAUNCHES, NO_PROCESS, Resident
+from dsm_native._tasks.residents.actor_deadlines import enforce_deadline
+from dsm_native._tasks.residents.registry import KEEPER, LAUNCHES, NO_PROCESS, PROGRESS, Resident
 from dsm_native._tasks.residents.shared_parts import SharedParts
 from dsm_native._tasks.residents.storage import discard
 from dsm_native._tasks.scheduling.outcomes import failure
@@ -42,11 +49,9 @@ from dsm_native.exceptions import WorkerLostError
 
 NAMED, UNNAMED = "actor:", "unnamed:"  # the starts of keys
 CONSTRUCTORS = OWN_REGIONS + "constructors"  # key -> the pickle of (class, args, kwargs)
-PROGRESS = OWN_REGIONS + "actor progress"
 QUEUE = OWN_REGIONS + "actor."  # the start of the name of a queue of calls or replies
 IDENTITY = struct.Struct("<IQ4s")  # of a caller or an actor: a process, and random bytes
 IDENTITY_BYTES = IDENTITY.size
-NEXT = "next"
 
 _seen_running: PerHandle[dict[str, str]] = PerHandle(lambda _: {})  # actor ids by key
 
@@ -61,6 +66,12 @@ def is_alive(identity: bytes) -> bool:
     return process_alive(*IDENTITY.unpack_from(identity)[:2])
 
 
+def is_endless(handle: Handle) -> bool:
+    """Return whether the cluster stays until `dsm stop`, and its named actors with it."""
+    is_unlimited = header.read_seconds(handle.descriptor, "linger") > header.LINGER_MAX_S
+    return is_unlimited and not header.has_owner(handle.descriptor)
+
+
 def queue_of(handle: Handle, identity: bytes) -> Queue[Any]:
     """Open the queue of an actor's calls, or of a caller's replies."""
     return Queue(handle, QUEUE + identity.hex(), 0, False)
@@ -73,7 +84,7 @@ def delete_queue(queue: Queue[Any]) -> None:
 
 
 def supervise(handle: Handle, key: str, is_awaited: bool = False) -> Resident | None:
-    """Restart or remove an actor if that is due. Return its record as it was read.
+    """Restart, kill or remove an actor if that is due. Return its record as it was read.
 
     Args:
         is_awaited: Whether this process waits for the actor.
@@ -87,19 +98,22 @@ def supervise(handle: Handle, key: str, is_awaited: bool = False) -> Resident | 
     if record.creator != NO_PROCESS and not process_alive(*record.creator):
         remove(handle, key, record.id)
         return None
+    if changed := _follow_successor(record) or _follow_creator(record):
+        redefine(handle, key, record, version, changed)
+        return supervise(handle, key, is_awaited)
     if process_alive(*record.process):
         if key.startswith(NAMED):
             _seen_running.get(handle)[key] = record.id
-    elif record.failure is None and not record.is_lost:
-        if record.next_definition and not has_creator(record):
-            changes: Any = {"definition": record.next_definition, "next_definition": ()}
-            redefine(handle, key, record, version, failed_starts=0, **changes)
-            return supervise(handle, key, is_awaited)
+        enforce_deadline(handle, key, record)
+        if record.is_outdated:
+            exits.kill_if_late(record.process, time.monotonic() - record.outdated_at)
+    elif not (record.has_failed or record.is_lost or _has_ready_successor(record)):
         pause = record.find_pause()
         if pause == 0:
             is_due = is_awaited or _is_current(handle, key, record)
             if is_due and registry.may_restart(handle, record, is_awaited):
-                registry.start(handle, key, record, version, partial(try_supervise, handle, key))
+                on_exit = partial(supervise_after_exit, handle, key)
+                registry.start(handle, key, record, version, on_exit)
         elif pause is None:
             error = WorkerLostError(
                 f"cannot start the actor of {record.title}: {record.failed_starts} processes in a "
@@ -109,6 +123,38 @@ def supervise(handle: Handle, key: str, is_awaited: bool = False) -> Resident | 
             )
             registry.write(handle, key, version, record._replace(failure=failure(error)))
     return record
+
+
+def _has_ready_successor(record: Resident) -> bool:
+    return record.successor is not None and record.successor.is_ready
+
+
+def _follow_successor(record: Resident) -> Resident | None:
+    """Return the record after the death of a successor or of its predecessor, if one has died."""
+    successor = record.successor
+    if successor is None or successor.failure is not None:
+        return None
+    if successor.is_ready:
+        return None if process_alive(*record.process) else record.with_successor_serving()
+    has_process = successor.process != NO_PROCESS
+    if process_alive(*successor.process if has_process else successor.requester):
+        return None
+    ending = record._replace(process=successor.process).describe_last_exit() if has_process else ""
+    error = WorkerLostError(
+        f"cannot replace the actor of {record.title}: the new process ended before the constructor "
+        f"returned{ending}; the old one continues, so call the constructor directly to see why",
+        pid=successor.process[0],
+    )
+    return record._replace(successor=successor.with_failure(failure(error)))
+
+
+def _follow_creator(record: Resident) -> Resident | None:
+    """Return the record with its next definition, if that is due."""
+    if not record.next_definition or process_alive(*record.process) or has_creator(record):
+        return None
+    if record.has_failed or record.is_lost:
+        return None
+    return record._replace(definition=record.next_definition, next_definition=())
 
 
 def has_creator(record: Resident) -> bool:
@@ -122,9 +168,8 @@ def _is_current(handle: Handle, key: str, record: Resident) -> bool:
     return has_creator(record) or is_older or _seen_running.get(handle).get(key) == record.id
 
 
-def redefine(handle: Handle, key: str, record: Resident, version: int, **changes: Any) -> bool:
+def redefine(handle: Handle, key: str, record: Resident, version: int, changed: Resident) -> bool:
     """Change a record that has this version, and delete the data that it no longer needs."""
-    changed = record._replace(**changes)
     if is_written := registry.write(handle, key, version, changed):
         delete_definitions(handle, record.data_keys - changed.data_keys)
     return is_written
@@ -142,6 +187,19 @@ def try_supervise(handle: Handle, key: str, is_awaited: bool = False) -> None:
     run_step(handle, f"restart {key!r}", supervise, handle, key, is_awaited)
 
 
+def supervise_after_exit(handle: Handle, key: str) -> None:
+    """In the parent of an actor's process, start the next one after the pause that is due."""
+
+    def await_pause() -> None:
+        record = supervise(handle, key)
+        if record and not (record.has_failed or process_alive(*record.process)):
+            record = registry.read(handle, key)[0] or record
+            time.sleep_thread(record.find_pause() or 0)
+            supervise(handle, key)
+
+    run_step(handle, f"restart {key!r}", await_pause)
+
+
 def remove(handle: Handle, key: str, actor_id: str) -> None:
     """Delete an actor's record, end its process and free its memory. Safe to repeat."""
     while True:
@@ -153,7 +211,7 @@ def remove(handle: Handle, key: str, actor_id: str) -> None:
     delete_data(handle, actor_id)
     delete_definitions(handle, record.data_keys)
     if record.process != process_self():
-        exits.await_exit([record.process])
+        exits.await_exit(record.processes)
 
 
 def list_large_calls(parts: SharedParts) -> list[bytes]:

@@ -1,9 +1,14 @@
-"""Restarts a named actor that has outlived its program, if that program returns with other code.
+"""Decides whether a process that passes a class gets a named actor as it runs, or restarts it.
 
 A *user* of an actor is a process that has called it or passed a class for it, or the main process
-of the latter. Each has a key in PROGRESS (actor_records.py). An actor with a live user keeps its
-process and its state, and the process that has the other code gets CodeMismatchError. The exception
-is the reload of a server: the actor follows the newer workers of the master that has all its users.
+of the latter. Each has a key in PROGRESS (actor_records.py).
+
+An actor with a live user keeps its process and its state, and a process that has other code gets
+CodeMismatchError. The exception is the reload of a server: the actor follows the newer workers of
+the master that has all its users.
+
+An actor with `restart=True` also depends on its arguments and its creator's invocation. No process
+can tell which files it has read, so it restarts for each new program unless the cluster stays.
 """
 
 from __future__ import annotations
@@ -11,25 +16,45 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
-import signal
-from typing import Any
+import sys
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from dsm_native._base.lifetime.unit import is_worker
 from dsm_native._base.log import warn
-from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.lifetime.proc import Stat
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._store.regions.hidden import cached_region, versioned
-from dsm_native._tasks.nodes.status import Process, identify_process
-from dsm_native._tasks.residents import actor_code, exits, registry
-from dsm_native._tasks.residents.actor_records import IDENTITY, NAMED, PROGRESS, redefine
-from dsm_native._tasks.residents.registry import LAUNCHES, Resident
+from dsm_native._tasks.nodes.invocation import Invocation, describe_invocation, find_main_process
+from dsm_native._tasks.nodes.launch import make_absolute
+from dsm_native._tasks.nodes.status import Process
+from dsm_native._tasks.nodes.surroundings import encode_place
+from dsm_native._tasks.residents import actor_code
+from dsm_native._tasks.residents.actor_records import IDENTITY, NAMED, is_endless
+from dsm_native._tasks.residents.registry import LAUNCHES, PROGRESS, Launch, Resident, Settings
 from dsm_native._tasks.residents.storage import swap
 from dsm_native.exceptions import CodeMismatchError, DSMError, UsageError
 
-EXIT_S = 3.0  # for the SIGTERM handler of an outdated actor
-_PF_FORKNOEXEC = 0x40  # linux/sched.h
+# A service and a shell differ in these, although both may run the same application.
+_LOGIN_VARIABLES = {
+    b"HOME",
+    b"LANG",
+    b"LOGNAME",
+    b"PATH",
+    b"PYTHONPATH",
+    b"SHELL",
+    b"TERM",
+    b"USER",
+}
+
+
+class Arguments(NamedTuple):
+    """What a caller of `Cluster.actor` passes, apart from the name."""
+
+    digest: str  # of the constructor's arguments
+    restarts: bool
+    settings: Settings
 
 
 def publish_modules(handle: Handle, launch_key: str, modules: actor_code.Modules) -> None:
@@ -41,103 +66,151 @@ def publish_modules(handle: Handle, launch_key: str, modules: actor_code.Modules
             swap(launches, launch_key, version, pickle.dumps(launch._replace(modules=modules), 5))
 
 
-def _find_main_process() -> Process:
-    """Return the process that has forked or spawned this one, such as a server's master."""
-    package = upstream.find_imported("multiprocessing.process")
-    parent = package and package.parent_process()
-    pid = parent.pid if parent else os.getpid()
-    with contextlib.suppress(OSError):
-        while (own := Stat(pid)).flags & _PF_FORKNOEXEC and Stat(own.parent).session == own.session:
-            pid = own.parent
-    return identify_process(pid)
-
-
 def add_user(handle: Handle, record: Resident) -> None:
     """Record that this process and its main process use the actor."""
     with contextlib.suppress(DSMError):  # an existing actor must also open in a full store
-        for process in {process_self(), _find_main_process()}:
+        for process in {process_self(), find_main_process()}:
             key = IDENTITY.pack(*process, b"") + bytes.fromhex(record.id)
             swap(cached_region(handle, PROGRESS), key, 0, 0)
 
 
-def _list_other_users(handle: Handle, record: Resident) -> set[Process]:
+def _list_users(handle: Handle, record: Resident) -> set[Process]:
     actor = bytes.fromhex(record.id)
     keys = [key for key in cached_region(handle, PROGRESS) if type(key) is bytes]
     users = {IDENTITY.unpack_from(key)[:2] for key in keys if key[IDENTITY.size :] == actor}
-    users = {one for one in users if one != process_self() and not is_worker(one[0], handle.name)}
+    users = {one for one in users if not is_worker(one[0], handle.name)}
     return {one for one in {*users, _find_creator(record)} if process_alive(*one)}
 
 
 def _find_creator(record: Resident) -> Process:
-    pid, ticks, _ = IDENTITY.unpack(bytes.fromhex(record.launch_key))
+    pid, ticks, _ = IDENTITY.unpack(bytes.fromhex(record.target[0][0]))
     return pid, ticks
 
 
-def _may_replace(handle: Handle, record: Resident) -> bool:
-    """Return whether the actor has no user, apart from this process's master and older workers."""
-    users, master = _list_other_users(handle, record), _find_main_process()
-    if not users:
-        return True
+def is_left(record: Resident) -> bool:
+    """Return whether the actor's process and its creator have both exited, as in a stop."""
+    return not (process_alive(*record.process) or process_alive(*_find_creator(record)))
+
+
+def is_abandoned(handle: Handle, record: Resident) -> bool:
+    """Return whether a supervised actor has outlived its users, and so must start again."""
+    return record.restarts and not is_endless(handle) and not _list_users(handle, record)
+
+
+def _are_of_own_server(users: set[Process]) -> bool:
+    """Return whether all these processes are this one's main process and its workers."""
+    master = find_main_process()
     for pid, _ in users - {master}:
         with contextlib.suppress(OSError):  # it has just exited
             if Stat(pid).parent != master[0]:
                 return False
-    return master != process_self() and _find_creator(record)[1] < process_self()[1]
-
-
-def stop_if_outdated(
-    handle: Handle, key: str, record: Resident, definitions: actor_code.Definitions
-) -> bool:
-    """Compare a running actor's code with this process's. Return whether its process has ended.
-
-    Raises:
-        CodeMismatchError: If the code differs, and the actor cannot restart.
-    """
-    data = cached_region(handle, LAUNCHES).get(record.launch_key)
-    if data is None:  # another process has replaced it
-        return True
-    launch = pickle.loads(data)
-    change = actor_code.find_changed_definition(launch.definitions, definitions)
-    if not (change := change or actor_code.find_changed_module(launch.modules or {})):
-        return False
-    name, pid = key.removeprefix(NAMED), record.process[0]
-    may_replace = _may_replace(handle, record)
-    if not process_alive(*record.process):
-        return True
-    if not (may_replace and record.next_definition):
-        raise CodeMismatchError(
-            f"cannot open actor {name!r}: it runs another version of {change}, and is still in "
-            f"use; call stop_actor({name!r}) to replace it, or omit the class to use that version"
-        )
-    if _take_next_definition(handle, key, record.launch_key):
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, signal.SIGTERM)
-            warn("actor %r restarts and loses its state, because %s has changed", name, change)
-    exits.await_exit([record.process], EXIT_S)
     return True
 
 
-def check_arguments(
-    handle: Handle, key: str, record: Resident, restarts: bool, digest: str
-) -> None:
-    """Raise UsageError unless a running actor was created with the caller's arguments."""
-    data = cached_region(handle, LAUNCHES).get(record.launch_key)
-    has_others = data is not None and pickle.loads(data).arguments != digest
-    if has_others or record.restarts != restarts:
+def _is_newer_worker(record: Resident) -> bool:
+    own = process_self()
+    return find_main_process() != own and _find_creator(record)[::-1] < own[::-1]
+
+
+def read_launch(handle: Handle, record: Resident) -> Launch | None:
+    """Return the launch of the actor's newest definition, or None if that was just replaced."""
+    data = cached_region(handle, LAUNCHES).get(record.target[0][0])
+    return None if data is None else pickle.loads(data)
+
+
+def _describe_arguments(record: Resident, launch: Launch, arguments: Arguments) -> str:
+    """Return those arguments of a running actor that differ from the caller's, or ""."""
+    if launch.arguments != arguments.digest:
+        return "other arguments"
+    running = {"restart": record.restarts, **record.target[1]._asdict()}
+    passed = {"restart": arguments.restarts, **arguments.settings._asdict()}
+    return ", ".join(f"{name}={value}" for name, value in running.items() if value != passed[name])
+
+
+def check_arguments(key: str, record: Resident, launch: Launch, arguments: Arguments) -> None:
+    """Raise UsageError unless an actor was created with the caller's arguments."""
+    if difference := _describe_arguments(record, launch, arguments):
         name = key.removeprefix(NAMED)
-        difference = "other arguments" if has_others else f"restart={record.restarts}"
         raise UsageError(
             f"cannot create actor {name!r}: it is running with {difference}; use another name, "
             f"call stop_actor({name!r}) to replace it, or pass only name= to use it as it is"
         )
 
 
-def _take_next_definition(handle: Handle, key: str, outdated: str) -> bool:
-    """Replace the actor's outdated launch. Return False if another process has done that."""
-    while True:
-        record, version = registry.read(handle, key)
-        if record is None or record.launch_key != outdated:
-            return False
-        changes: Any = {"definition": record.next_definition, "next_definition": ()}
-        if redefine(handle, key, record, version, outdated=record.process, **changes):
-            return True
+def _read_invocations(launch: Launch) -> tuple[Invocation, Invocation]:
+    """Return the invocation of a launch's creator, and that of this process."""
+
+    def describe(
+        directory: str, variables: Mapping[str, str | None], argv: list[str]
+    ) -> Invocation:
+        return describe_invocation(*encode_place(directory, variables), argv)
+
+    theirs = launch.variables | {"PYTHONPATH": launch.environment.variable}
+    argv = [str(argument) for argument in getattr(sys, "argv", [""])]
+    return (
+        describe(launch.directory, theirs, launch.environment.arguments),
+        describe(make_absolute(""), os.environ, argv),
+    )
+
+
+def is_alike(launch: Launch) -> bool:
+    """Return whether this process has the invocation of a launch's creator."""
+    theirs, own = _read_invocations(launch)
+    return theirs == own
+
+
+def _compare_programs(name: str, theirs: Invocation, own: Invocation) -> str:
+    """Name the variables that two programs set to different values. Log those that only one sets.
+
+    Two programs always differ in something, so only a contradiction keeps them from sharing.
+    """
+    changed = {key for key, _ in theirs.variables.items() ^ own.variables.items()}
+    changed -= _LOGIN_VARIABLES
+    conflicts = changed & theirs.variables.keys() & own.variables.keys()
+    names = os.fsdecode(b", ".join(sorted(conflicts or changed)))
+    if changed and not conflicts:
+        warn(
+            "actor %r keeps the variables of the program that uses it, which differs in %s",
+            name,
+            names,
+        )
+    return f"another value of {names}" if conflicts else ""
+
+
+def find_change(
+    handle: Handle,
+    key: str,
+    record: Resident,
+    launch: Launch,
+    definitions: actor_code.Definitions | None,
+    arguments: Arguments,
+) -> str:
+    """Return why the actor must restart for this process, or "" if it can stay.
+
+    Raises:
+        CodeMismatchError: If it would have to restart, but is still in use.
+        UsageError: If it has other arguments, for which it does not restart.
+    """
+    code = definitions and actor_code.find_changed_definition(launch.definitions, definitions)
+    code = code or actor_code.find_changed_module(launch.modules or {})
+    if record.restarts != arguments.restarts or not (code or record.restarts):
+        check_arguments(key, record, launch, arguments)
+        return ""
+    change = (
+        f"another version of {code}" if code else _describe_arguments(record, launch, arguments)
+    )
+    users, name = _list_users(handle, record) - {process_self()}, key.removeprefix(NAMED)
+    theirs, own = _read_invocations(launch)
+    is_own_server = _are_of_own_server(users)
+    if not users or (is_own_server and _is_newer_worker(record)):
+        if change or _find_creator(record) == process_self():
+            return change
+        return theirs.describe_difference(own)
+    if not change and not is_own_server:
+        change = _compare_programs(name, theirs, own)
+    if change:
+        raise CodeMismatchError(
+            f"cannot open actor {name!r}: it runs {'' if code else 'with '}{change}, and is still "
+            f"in use; call stop_actor({name!r}) to replace it, or omit the class to use it as it is"
+        )
+    return ""

@@ -5,8 +5,9 @@ The decorator only marks the function, so the module of a model imports nothing 
 
 from __future__ import annotations
 
+import array
 import inspect
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from dsm_native._base.validation import check_count
@@ -17,15 +18,16 @@ Method = TypeVar("Method")
 
 MARK = "_dsm_batch_size"
 SIZE_MAX = 1 << 20
+_OF_ARRAYS = "__array__", "__array_interface__", "__dlpack__", "shape"
 _VARIADIC = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD
 
 
 def batched(max_size: Count) -> Callable[[Method], Method]:
     """Decorate a method of an actor, so that it serves several calls at once.
 
-    Callers pass one value for each parameter. The method gets a list for each parameter, from the
-    calls of it that are next in the actor's queue, and returns as many results. It never waits for
-    more calls. The calls of each process stay in order.
+    Callers pass one value for each parameter. The method gets a list for each parameter, from its
+    waiting calls in all processes, and returns a list or an array with as many results. It never
+    waits for more calls. The calls of each process stay in order.
 
     An exception fails all calls of its batch, and an exception among the results fails only its own
     call. A kill loses the running batch. A direct call of the method, as on `self`, takes lists.
@@ -100,12 +102,14 @@ class Parameters:
         """Return the result of each call, or raise UsageError."""
         if (kind := type(results)) is list and len(results) == count:
             return results  # type: ignore[no-any-return]
-        # A mapping or a table would yield its keys or its columns, and a set has no order.
+        # A table would yield its columns. The items of a tuple or a generator may be several
+        # outputs or steps, each with a part for every call.
         is_table = hasattr(kind, "keys") or hasattr(kind, "columns")
-        if (
-            not isinstance(results, Iterable)
-            or isinstance(results, str | bytes | Set)
-            or (is_table and getattr(results, "ndim", 0) != 1)
+        is_array = isinstance(results, array.array) or any(hasattr(kind, one) for one in _OF_ARRAYS)
+        dimensions = getattr(results, "ndim", None)
+        if isinstance(results, tuple | str | bytes) or not (
+            isinstance(results, list)
+            or (is_array and dimensions != 0 and (not is_table or dimensions == 1))
         ):
             found = f"an object of type {kind.__name__}"
         elif len(items := list(results)) != count:
@@ -114,5 +118,5 @@ class Parameters:
             return items
         raise UsageError(
             f"the batched method {self._title} returned {found} for {count} calls; return a list "
-            "with one result for each call"
+            "or an array with one result for each call"
         )

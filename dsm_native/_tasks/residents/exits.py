@@ -21,6 +21,7 @@ from dsm_native._tasks.nodes.strays import kill_strays
 from dsm_native._tasks.residents import registry
 
 POLL_S = 0.005
+LAST_CALL_S = 3.0  # for the running call of an actor that is being replaced
 _KILL_S = 5.0  # for the kernel to end a killed process
 EXITING = "dsm actor exit"
 FINISHED = "dsm actor done"  # only the interpreter's own exit remains
@@ -62,10 +63,19 @@ def _kill(process: Process, state: str) -> str:
         registry.kill(process)
 
 
-def await_exit(processes: list[Process], busy_s: float | None = None) -> None:
-    """Wait for residents that are no longer wanted. `busy_s` replaces BUSY_S."""
+def kill_if_late(process: Process, waited: float) -> None:
+    """Kill an outdated actor if its last call, or its exit, has had enough of these seconds."""
+    if waited > LAST_CALL_S:
+        state = _read_state(process[0])
+        is_late = state not in (EXITING, FINISHED) or waited > LAST_CALL_S + limits.EXIT_S
+        if is_late and (text := _kill(process, state)):
+            warn("%s", text)
+
+
+def await_exit(processes: list[Process]) -> None:
+    """Wait for residents that are no longer wanted."""
     began, warnings = time.monotonic(), dict[Process, str]()
-    allowed = dict.fromkeys(processes, busy_s or limits.BUSY_S)
+    allowed = dict.fromkeys(processes, limits.BUSY_S)
     while alive := [one for one in processes if one[0] != os.getpid() and process_alive(*one)]:
         waited = time.monotonic() - began
         for process in alive:

@@ -38,11 +38,41 @@ from dsm_native.exceptions import DSMError, StoreFullError
 
 RECORDS = OWN_REGIONS + "residents"  # key -> Resident as a tuple
 LAUNCHES = OWN_REGIONS + "launches"  # Resident.launch_key -> the pickle of a Launch
+PROGRESS = OWN_REGIONS + "actor progress"  # see actor_records.py
 PROGRAM = "dsm_native.resident_main"
 KEEPER = "keeper:"  # the start of a keeper's key
 EXITS_RETAINED = 8
 
 NO_PROCESS: Process = (0, 0)
+
+
+class Settings(NamedTuple):
+    """The options of `Cluster.actor` that may change when its process is replaced."""
+
+    task_timeout: float | None = None
+    max_pending: int | None = None
+    overlap: bool = False
+
+
+class Successor(NamedTuple):
+    """The process that constructs an actor's next object while the present one serves."""
+
+    definition: tuple[str, ...]
+    settings: Settings
+    requester: Process
+    requested_at: float
+    process: Process = NO_PROCESS
+    is_ready: bool = False
+    failure: tuple[bytes, str] | None = None
+
+    @property
+    def launch_key(self) -> str:
+        """The key of its launch, or "" if it has failed."""
+        return self.definition[0] if self.definition else ""
+
+    def with_failure(self, failure: tuple[bytes, str]) -> Successor:
+        """Return this entry after a failure. Its definition is no longer needed."""
+        return self._replace(definition=(), failure=failure)
 
 
 class Resident(NamedTuple):
@@ -54,14 +84,19 @@ class Resident(NamedTuple):
     process: Process = NO_PROCESS
     starts: int = 0
     failed_starts: int = 0  # the starts since a process was last ready
-    failure: tuple[bytes, str] | None = None  # why it will not run again, from `outcomes.failure`
-    started_at: float = 0.0
+    failure: tuple[bytes, str] | None = None  # of its constructor, from `outcomes.failure`
+    started_at: float = 0.0  # or the time of that failure
     exits: tuple[tuple[int, int], ...] = ()  # the latest pids, each with its exit status
     # The keys of an actor's launch and constructor call, if they differ from `id`.
     definition: tuple[str, ...] = ()
     next_definition: tuple[str, ...] = ()  # that of the latest other creator
     restarts: bool = True  # whether a ready process gets a successor when it dies
-    outdated: Process = NO_PROCESS  # it gets one anyway, because it is stopped for other code
+    outdated: Process = NO_PROCESS  # it gets one anyway, because it is being replaced
+    outdated_at: float = 0.0
+    has_served: bool = False  # whether any constructor of an actor has returned
+    settings: Settings = Settings()
+    successor: Successor | None = None
+    timeouts: tuple[tuple[int, float, str], ...] = ()  # killed pids, each with its limit and stack
 
     @property
     def launch_key(self) -> str:
@@ -76,7 +111,41 @@ class Resident(NamedTuple):
     @property
     def data_keys(self) -> set[str]:
         """The keys of all launches and constructor calls that the record needs."""
-        return {self.launch_key, self.constructor_key, *self.next_definition}
+        return {self.launch_key, self.constructor_key, *self.next_definition, *self.target[0]}
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a successor is starting, or is about to take over."""
+        return self.successor is not None and self.successor.failure is None
+
+    @property
+    def target(self) -> tuple[tuple[str, ...], Settings]:
+        """An actor's definition and settings, as they are once a replacement has succeeded."""
+        if self.successor and self.is_replaced:
+            return self.successor.definition, self.successor.settings
+        return (self.launch_key, self.constructor_key), self.settings
+
+    @property
+    def processes(self) -> list[Process]:
+        """The latest process, and that of a successor."""
+        if self.successor and self.is_replaced:
+            return [self.process, self.successor.process]
+        return [self.process]
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the latest process must exit, or has done so, for another one."""
+        return self.process == self.outdated != NO_PROCESS
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether an actor's process is ready, and is going to stay."""
+        return self.is_ready and not self.is_outdated and process_alive(*self.process)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a constructor has failed, and is not tried again."""
+        return self.failure is not None and not (self.restarts and self.has_served)
 
     @property
     def is_ready(self) -> bool:
@@ -86,7 +155,7 @@ class Resident(NamedTuple):
     @property
     def is_lost(self) -> bool:
         """Whether an actor's object is gone for good."""
-        is_final = self.is_ready and not self.restarts and self.process != self.outdated
+        is_final = self.is_ready and not self.restarts and not self.is_outdated
         return is_final and not process_alive(*self.process)
 
     def with_process(self, process: Process) -> Resident:
@@ -98,10 +167,33 @@ class Resident(NamedTuple):
             started_at=time.monotonic(),
         )
 
+    def with_definition(self, definition: tuple[str, ...], settings: Settings) -> Resident:
+        """Return the record of an actor whose process must make way for this definition."""
+        return self._replace(
+            definition=definition,
+            settings=settings,
+            next_definition=self.next_definition if definition[0] == self.launch_key else (),
+            successor=None,
+            outdated=self.process,
+            outdated_at=self.outdated_at if self.is_outdated else time.monotonic(),
+            failed_starts=0,
+            failure=None,
+        )
+
+    def with_successor_serving(self) -> Resident:
+        """Return the record after its ready successor has taken over."""
+        return self.with_process(self.processes[-1])._replace(failed_starts=0, successor=None)
+
     def find_pause(self) -> float | None:
         """After an exit, return the seconds until the next start, or None to give up."""
         _, gives_up, pause = decide_restart(max(0, self.failed_starts - 1), not self.failed_starts)
-        return None if gives_up else max(0.0, self.started_at + pause - time.monotonic())
+        if gives_up and self.failure is None:  # with a failure, an actor keeps trying
+            return None
+        return max(0.0, self.started_at + pause - time.monotonic())
+
+    def find_timeout(self, pid: int) -> tuple[float, str] | None:
+        """Return the limit and the stack of an actor's process, if it was killed for a timeout."""
+        return next(((limit, stack) for one, limit, stack in self.timeouts if one == pid), None)
 
     def find_exit_code(self) -> int | None:
         """Return the latest process's status or negated signal, if that is known."""
@@ -183,10 +275,18 @@ def claim(handle: Handle, key: str, launch_key: str) -> bool:
         record, version = read(handle, key)
         if record is None and key.startswith(KEEPER):
             record = Resident(launch_key)
-        if record is None or record.launch_key != launch_key or record.failure is not None:
+        if record is None or process_self() in record.processes:
+            return record is not None
+        successor = record.successor
+        if successor and (successor.launch_key, successor.process) == (launch_key, NO_PROCESS):
+            successor = successor._replace(process=process_self())
+            if write(handle, key, version, record._replace(successor=successor)):
+                return True
+            continue
+        if record.launch_key != launch_key or record.has_failed:
             return False
-        if process_alive(*record.process) or record.is_lost:
-            return record.process == process_self()
+        if process_alive(*record.process) or record.is_lost or (successor and successor.is_ready):
+            return False
         if write(handle, key, version, record.with_process(process_self())):
             return True
 
@@ -216,13 +316,19 @@ def start(
     if data is None or process_alive(*(read(handle, key)[0] or record).process):
         return  # another process has just removed or started the resident
     ensure_guard(handle, starts=True)
-    process = identify_process(_spawn(handle, pickle.loads(data), key, record))
+    process = identify_process(
+        _spawn(handle, pickle.loads(data), key, record.id, record.launch_key)
+    )
     follow_up: Callable[[], object] | None = on_exit
     try:
         if process[1]:  # otherwise the child enters itself
             write(handle, key, version, record.with_process(process))
         current, _ = read(handle, key)
-        if current is not None and current.process != process and process_alive(*current.process):
+        if (
+            current is not None
+            and process not in current.processes
+            and process_alive(*current.process)
+        ):
             kill(process)
     except StoreFullError:
         kill(process)
@@ -233,12 +339,24 @@ def start(
         Thread(_reap, arguments, name="dsm resident reaper", writes=False).start()
 
 
-def _spawn(handle: Handle, launch: Launch, key: str, record: Resident) -> int:
+def start_successor(
+    handle: Handle, key: str, actor_id: str, launch_key: str, on_exit: Callable[[], object]
+) -> Process:
+    """Start a process for an actor's successor. Return NO_PROCESS if its launch is gone."""
+    if (data := cached_region(handle, LAUNCHES).get(launch_key)) is None:
+        return NO_PROCESS
+    process = identify_process(_spawn(handle, pickle.loads(data), key, actor_id, launch_key))
+    arguments = handle, key, process[0], on_exit
+    Thread(_reap, arguments, name="dsm resident reaper", writes=False).start()
+    return process
+
+
+def _spawn(handle: Handle, launch: Launch, key: str, resident_id: str, launch_key: str) -> int:
     """Start the process. It shares no file or terminal with this one, which it may outlive."""
     words = launch.command
     if not os.path.exists(words[0]):  # a deploy has removed the interpreter
         words = [*command()[:-1], PROGRAM]
-    words = [*words, handle.name, key.encode().hex(), record.id, launch.directory]
+    words = [*words, handle.name, key.encode().hex(), resident_id, launch.directory]
     with contextlib.ExitStack() as opened:
         locks = []
         if key.startswith(KEEPER):
@@ -247,7 +365,7 @@ def _spawn(handle: Handle, launch: Launch, key: str, record: Resident) -> int:
                 locks.append(fcntl.fcntl(control, fcntl.F_DUPFD_CLOEXEC, 3))
             opened.callback(os.close, locks[0])
             file_lock(locks[0], F_OFD_SETLKW, fcntl.F_RDLCK)
-        words.append(str(locks[0]) if locks else record.launch_key)
+        words.append(str(locks[0]) if locks else launch_key)
         child = start_process(words, launch.variables, locks, has_session=True, has_output=False)
     child.returncode = 0  # `_reap` waits for it
     return child.pid

@@ -18,6 +18,7 @@ from dsm_native._native.primitives.sync import named_objects
 from dsm_native._native.waiting import process_alive
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.residents import actor_records, registry
+from dsm_native._tasks.residents.actor_backlog import count_backlogs
 from dsm_native._tasks.residents.actor_records import CONSTRUCTORS, NAMED, QUEUE
 from dsm_native._tasks.residents.keeper_records import forget_idle_keepers, revive_keepers
 from dsm_native._tasks.residents.ledger import find_ledger
@@ -82,9 +83,11 @@ def describe(handle: Handle) -> dict[str, Any]:
         # Unlike `qsize`, this does not wait for a queue's lock.
         named = named_objects(handle).values()
         lengths = {name: state[0] for kind, name, state in named if kind == "queue" and state}
+        backlogs = count_backlogs(handle)
         for key, record in sorted(registry.read_all(handle).items()):
             if not key.startswith(KEEPER):
-                actors.append(_describe_actor(key, record, lengths.get(QUEUE + record.id, 0)))
+                waiting = lengths.get(QUEUE + record.id, 0) + backlogs[record.id]
+                actors.append(_describe_actor(key, record, waiting))
         if (ledger := find_ledger(handle)) is not None:
             finished = 0  # and not retired yet
             for task_id in sorted(ledger.runs):

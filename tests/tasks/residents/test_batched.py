@@ -1,17 +1,20 @@
-"""A batched method of an actor serves the calls that are next in its queue together."""
+"""A batched method of an actor serves its waiting calls together."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import pickle
 import signal
 from concurrent import futures
 
 import numpy as np
 import pytest
 from journal import Journal
-from processes import eventually
+from processes import eventually, started
 
 import dsm_native as dsm
+from dsm_native._tasks.residents.actor_backlog import CALLS_MAX
 
 TIMEOUT_S = 60
 
@@ -74,11 +77,52 @@ def test_cancelled_call_is_left_out_of_its_batch(journal, queue_up):
         assert (future := journal.scale(2)).cancel()
         return future
 
-    first, _, last = queue_up(*scale(journal, 1), cancel, *scale(journal, 3))
-    assert (first.result(), last.result(), journal.take().result()) == (2, 6, [[1, 3]])
+    sent = queue_up(*scale(journal, 1), *[cancel] * 5, *scale(journal, 3, 4, 5))
+    assert (sent[0].result(), sent[-1].result()) == (2, 10)
+    assert journal.take().result() == [[1, 3, 4, 5]]
 
 
-@pytest.mark.parametrize("result", [None, [1], [1, 2, 3], "ab", {1: 1, 2: 2}, {1, 2}])
+OTHER_CALLER = """
+import dsm_native as dsm, pickle, sys
+cluster, journal = dsm.attach(sys.argv[1]), pickle.loads(bytes.fromhex(sys.argv[2]))
+cluster[sys.argv[3]] = len(calls := eval(sys.argv[4]))
+cluster[sys.argv[3]] = [call.exception() or call.result() for call in calls]
+"""
+
+
+@contextlib.contextmanager
+def called_by_another(one, journal, calls):
+    """Let another process send calls. Yield a function that returns their outcomes."""
+    key = os.urandom(4).hex()
+    with started(OTHER_CALLER, one.name, pickle.dumps(journal).hex(), key, calls):
+        version = one.default.wait(key, newer_than=0, timeout=TIMEOUT_S)[1]
+        yield lambda: one.default.wait(key, newer_than=version, timeout=TIMEOUT_S)[0]
+
+
+def test_batch_passes_other_methods_as_far_as_the_order_of_each_process_allows(one, journal):
+    journal.take()
+    journal.hold(label := os.urandom(4).hex())
+    calls = [journal.scale(1), journal.add("own"), journal.scale(2)]
+    theirs = "[journal.scale(3), journal.scale(4), journal.add('other'), journal.scale(5)]"
+    with called_by_another(one, journal, theirs) as read_outcomes:
+        one[label] = True
+        assert read_outcomes() == [6, 8, 4, 10]
+    assert [call.result(TIMEOUT_S) for call in calls] == [2, 2, 4]
+    assert journal.take().result() == [[1, 3, 4], "own", [2], "other", [5]]
+
+
+def test_calls_beyond_the_reach_of_a_batch_stay_in_order(journal, queue_up):
+    calls = [
+        lambda n=n: (journal.scale if n % 2 else journal.add)(n) for n in range(CALLS_MAX + 99)
+    ]
+    queue_up(*calls)
+    assert journal.take().result() == [[n] if n % 2 else n for n in range(len(calls))]
+
+
+@pytest.mark.parametrize(
+    "result",
+    [None, [1], [1, 2, 3], "ab", {1: 1, 2: 2}, {1, 2}, ([1, 2], [3, 4]), iter([1, 2]), np.array(1)],
+)
 def test_result_that_is_no_list_of_the_same_length_fails_the_batch(journal, queue_up, result):
     for future in queue_up(*[lambda: journal.first(result)] * 2):
         with pytest.raises(dsm.UsageError, match="one result for each call"):
@@ -109,6 +153,7 @@ def test_kill_loses_only_the_running_batch(one, journal, argument):
     one[label] = True
     eventually(lambda: one.default.pop("holding", 0) == 3, "the batch runs")
     assert [future.running() for future in (*batch, *later)] == [True] * 3 + [False] * 2
+    assert one.stats()["actors"][0]["queued"] == 2
     os.kill(pid, signal.SIGKILL)
     for future in batch:
         error = future.exception(TIMEOUT_S)
