@@ -364,7 +364,8 @@ _hooks.register("message_class", lambda: _import("testing.protocol").Message)
 
 
 def _import(module: str) -> Any:
-    return importlib.import_module(f"{__name__}.{module}")
+    with _upstream.repairing_locks():
+        return importlib.import_module(f"{__name__}.{module}")
 
 
 def _import_core() -> None:

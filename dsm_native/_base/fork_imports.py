@@ -9,8 +9,10 @@ modules, whose top level may run for as long as the program.
 from __future__ import annotations
 
 import _thread
+import contextlib
 import os
 import sys
+from collections.abc import Iterator
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
@@ -38,28 +40,34 @@ def _must_wait() -> bool:
     )
 
 
-def _wait_for_imports() -> None:
-    """If a module is imported during the wait, this fork runs only the later ones of its handlers.
+@contextlib.contextmanager
+def admitting_imports(is_after_logging: bool) -> Iterator[None]:
+    """Let a fork handler wait for imports. The flag says whether it is newer than `logging`.
 
+    If a module is imported during the wait, this fork runs only the later ones of its handlers.
     Those of `logging` and of thread pools release a lock, which must therefore be acquired here.
     """
-    if not _must_wait():
-        return
     pools_lock = upstream.find(_POOLS_LOCK)
     is_prepared = upstream.find_imported(_POOLS) or (pools_lock and pools_lock.locked())
     if (lock := upstream.find_held_logging_lock()) is not None:
         lock.release()  # an import that calls `getLogger` needs it
     try:
-        deadline = time.monotonic() + _WAIT_S_MAX
-        while _must_wait() and time.monotonic() < deadline:
-            time.sleep_thread(_PAUSE_S)
+        yield
     finally:
         if not is_prepared and upstream.find_imported(_POOLS):
             upstream.find(_POOLS_LOCK, _thread.allocate_lock()).acquire()
-        if lock is None and not _IS_AFTER_LOGGING and upstream.find_imported("logging"):
+        if lock is None and not is_after_logging and upstream.find_imported("logging"):
             lock = upstream.find("logging:_lock")
         if lock is not None:
             lock.acquire()
+
+
+def _wait_for_imports() -> None:
+    if _must_wait():
+        with admitting_imports(_IS_AFTER_LOGGING):
+            deadline = time.monotonic() + _WAIT_S_MAX
+            while _must_wait() and time.monotonic() < deadline:
+                time.sleep_thread(_PAUSE_S)
 
 
 def _forget_imports() -> None:

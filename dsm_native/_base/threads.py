@@ -16,6 +16,7 @@ import sys
 import threading
 from collections.abc import Callable
 
+from dsm_native._base.fork_imports import admitting_imports
 from dsm_native._native import forks, upstream
 from dsm_native._native import steady_time as time
 
@@ -26,33 +27,21 @@ if TYPE_CHECKING:
 _START_TIMEOUT_S = 10.0  # a thread that has no memory for its first frame never reports
 _JOIN_SLICE_S = 0.02
 _FOREVER = float("inf")
+_IS_AFTER_LOGGING = "logging" in sys.modules  # whose fork handler then runs after ours
 
-# Background threads hold this lock while they import. A child that was forked in the middle of an
-# import would wait forever for the half-imported module.
-importing = threading.RLock()
+# Hold this lock for an import at first use. A child that was forked in the middle of an import
+# would wait forever for the half-imported module. The block also survives Ctrl-C.
+importing = forks.ImportLock(lambda: threading.RLock())
 
 
 def _wait_for_imports() -> None:
-    """Acquire `importing` before a fork.
-
-    If `logging` was imported after this module, its fork handler has already taken its lock. An
-    import that calls `getLogger` needs that lock, so the lock is released during the wait.
-    """
-    if importing.acquire(blocking=False):
-        return
-    logging_lock = upstream.find_held_logging_lock()
-    if logging_lock is None:
-        importing.acquire()
-        return
-    logging_lock.release()
-    try:
-        importing.acquire()
-    finally:
-        logging_lock.acquire()
+    while not importing.acquire(blocking=False):
+        with admitting_imports(_IS_AFTER_LOGGING), importing:
+            pass  # the outer block ends by taking locks that another fork takes before this one
 
 
 os.register_at_fork(
-    before=_wait_for_imports, after_in_parent=importing.release, after_in_child=importing.release
+    before=_wait_for_imports, after_in_parent=importing.release, after_in_child=importing.reset
 )
 
 
@@ -78,6 +67,12 @@ def is_in_hub() -> bool:
     """
     hub = upstream.find_gevent_hub()
     return hub is not None and sys.modules["greenlet"].getcurrent() is hub
+
+
+def is_in_event_loop() -> bool:
+    """Return whether an event loop of asyncio is running the caller."""
+    find_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    return find_loop is not None and find_loop() is not None
 
 
 def sleep(seconds: float) -> None:

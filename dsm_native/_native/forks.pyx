@@ -8,6 +8,8 @@
 # that CPython requires around a fork, as the server's option `py-call-uwsgi-fork-hooks` does.
 import os
 
+from dsm_native._native import upstream
+
 cdef extern from "Python.h":
     """
     #include <pthread.h>
@@ -79,6 +81,42 @@ def adopt_server_forks():
     """Treat each fork of the calling thread like `os.fork`, if no Python code has caused it."""
     if adopt_forks():
         raise MemoryError("cannot register a fork handler")
+
+
+cdef class ImportLock:
+    """A recursive lock around imports. Its `with` block also acts as `upstream.repairing_locks`.
+
+    It is compiled because Ctrl-C can skip an `__exit__` that is written in Python.
+    """
+
+    cdef object create, lock
+    cdef list notes  # one for each block of the holder
+
+    def __init__(self, create):
+        self.create, self.lock, self.notes = create, create(), []
+
+    def acquire(self, blocking=True):
+        return self.lock.acquire(blocking)
+
+    def release(self):
+        try:
+            self.lock.release()
+        except RuntimeError:  # a fork has missed the handler that acquires it
+            pass
+
+    def reset(self):
+        self.lock = self.create()
+
+    def __enter__(self):
+        note = upstream.note_held_locks()
+        self.lock.acquire()
+        self.notes.append(note)
+
+    def __exit__(self, kind, error, traceback):
+        try:
+            upstream.release_leaked_locks(self.notes.pop(), kind is not None)
+        finally:
+            self.release()
 
 
 cdef void run_handler(handler) noexcept:  # an exception is reported as unraisable

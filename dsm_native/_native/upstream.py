@@ -22,7 +22,7 @@ It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwi
 CPython's private C functions have no fallback, so a build fails without them. They are declared in
 free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi. The exception is
 `_PyParkingLot_AfterFork`, which forks.pyx calls only if it exists. The import lock of `_imp` has
-no fallback either: sqlite/connections.pyx holds it to delay a fork.
+no fallback either: sqlite/connections.pyx holds it to delay a fork, and this file repairs it.
 
 Other modules may use the underscored names that Python documents or exports, such as `_thread`,
 `sys._getframe` and `asyncio._get_running_loop`, and may import the modules in `C_MODULES`.
@@ -31,6 +31,8 @@ An adapter may override the protected methods and fields of the class that it ex
 
 from __future__ import annotations
 
+import _imp
+import _thread
 import atexit
 import contextlib
 import gc
@@ -38,7 +40,7 @@ import operator
 import os
 import sys
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from dsm_native._native.lifetime import proc
 
@@ -204,6 +206,44 @@ def forget_import(name: str) -> None:
     find("importlib:_bootstrap._module_locks", {}).pop(name, None)
     if find_imported(name) is None:
         sys.modules.pop(name, None)
+
+
+HeldLocks = tuple[bool, list["Any"]]
+
+
+def note_held_locks() -> HeldLocks:
+    """Return whether any thread has the global import lock, and this thread's related locks."""
+    locks = [one() for one in [*find("importlib:_bootstrap._module_locks", {}).values()]]
+    own = [one for one in locks if getattr(one, "owner", None) == _thread.get_ident()]
+    return _imp.lock_held(), [*own, *filter(None, [find_held_logging_lock()])]
+
+
+def release_leaked_locks(before: HeldLocks, has_failed: bool) -> None:
+    """Release the locks of imports and of `logging` that this thread has taken since `before`.
+
+    Both acquire them outside a `try`, so an exception from a signal handler can leave them held.
+    Imports and forks in all other threads would then hang. A block may even succeed after that,
+    because Python ignores an exception in a fork handler or in the callback of a weak reference.
+    """
+    is_held, locks = note_held_locks()
+    releases = [one.release for one in locks if one not in before[1]]
+    if is_held and (has_failed or not before[0]):
+        releases.append(_imp.release_lock)
+    for release in releases:
+        with contextlib.suppress(RuntimeError):  # this thread no longer holds it
+            while True:
+                release()
+
+
+@contextlib.contextmanager
+def repairing_locks() -> Iterator[None]:
+    """Call `release_leaked_locks` after a block that may import or fork in the main thread."""
+    before, has_failed = note_held_locks(), True
+    try:
+        yield
+        has_failed = False
+    finally:
+        release_leaked_locks(before, has_failed)
 
 
 def call_before_threads_are_joined(callback: Callable[[], object]) -> None:

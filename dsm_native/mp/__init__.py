@@ -15,6 +15,7 @@ import multiprocessing
 import sys
 from multiprocessing import *  # noqa: F403
 
+from dsm_native._native.upstream import repairing_locks as _repairing_locks
 from dsm_native.mp._standard_modules import forward_submodules
 from dsm_native.mp.context import ModuleContext
 
@@ -68,6 +69,7 @@ if "multiprocessing.forkserver" in sys.modules:
     importlib.import_module(f"{__name__}._worker")
 
 
+@_repairing_locks()
 def _load_name(name: str) -> Any:
     if name in _EXPORTS:
         return getattr(importlib.import_module(f"{__name__}.{_EXPORTS[name]}"), name)

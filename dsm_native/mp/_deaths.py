@@ -12,6 +12,7 @@ from contextlib import suppress
 from dsm_native import exceptions
 from dsm_native._base.exit_status import describe_exit
 from dsm_native._base.log import warn
+from dsm_native._base.log_forks import running_handlers
 from dsm_native._base.standard_streams import dropping_unwritable_output
 from dsm_native._base.workers.stacks import describe_final_stack
 from dsm_native._native import steady_time as time
@@ -109,7 +110,8 @@ class DeathLog:
 def log_warning(text: str, once: object = None) -> None:
     """Log a warning from the watcher thread, which no error of a handler may end."""
     try:
-        warn("dsm_native.mp: %s", text, once=once)
+        with running_handlers():
+            warn("dsm_native.mp: %s", text, once=once)
     except Exception:  # `logging` cannot be imported, or a handler cannot open its file
         with suppress(Exception):
             sys.stderr.write(f"dsm_native.mp: {text}\n")

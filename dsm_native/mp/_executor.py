@@ -26,6 +26,7 @@ from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.exit_steps import add_step, announce_wait, is_exit_interrupted
 from dsm_native._base.notes import add_note
 from dsm_native._base.per_process import PerProcess
+from dsm_native._base.threads import is_in_event_loop
 from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
@@ -261,25 +262,33 @@ class Future(futures.Future[Any]):
         if not is_outcome and (supervisor := self._supervisor()) is not None:
             supervisor.cancel_work()
 
+    def _find_server(self) -> LogServer | None:
+        """Return the server to wait for. An event loop reads a done future, and must not stop."""
+        return (
+            None if self._server is None or (is_in_event_loop() and self.done()) else self._server
+        )
+
     def result(self, timeout: float | None = None) -> Any:
+        server = self._find_server()
         try:
             return futures.Future.result(self, timeout)
         except KeyboardInterrupt as error:
             self._cancel_work(error)
             raise
         finally:
-            if self._server is not None and self.done():
-                self._server.await_records()
+            if server is not None and self.done():
+                server.await_records()
             del self  # break the cycle from the exception through this frame to the future
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
+        server = self._find_server()
         try:
             error = super().exception(timeout)
         except KeyboardInterrupt as interrupt:
             self._cancel_work(interrupt)
             raise
-        if self._server is not None:
-            self._server.await_records()
+        if server is not None:
+            server.await_records()
         return error
 
 

@@ -69,7 +69,8 @@ class Preparer:
         """Return the callable that each worker must run in place of the initializer."""
         if self._initializer is None:
             return None
-        from dsm_native.mp._initializers import Initializer
+        with importing:
+            from dsm_native.mp._initializers import Initializer
 
         return Initializer(self._initializer, self._reduce_initializer)
 
@@ -77,8 +78,9 @@ class Preparer:
         unchecked = list_unchecked(self.script.named, function) or ()
         if is_customized() or not any(map(self.script.lacks, unchecked)):
             return None
-        from dsm_native.mp import _reducers as reducers
-        from dsm_native.mp import _templates as templates
+        with importing:
+            from dsm_native.mp import _reducers as reducers
+            from dsm_native.mp import _templates as templates
 
         reduction, self._held = templates.dump_initializer(function, reducers.Reducer(self.script))
         return reduction

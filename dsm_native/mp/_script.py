@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import cache, lru_cache
 from types import CodeType, FunctionType, MethodType
 
+from dsm_native._base.threads import importing
 from dsm_native._native.mp.call_queue import is_definition, list_changed, list_definitions
 
 TYPE_CHECKING = False
@@ -136,7 +137,8 @@ class WorkerScript:
             self._used_names[id(definition)] = _collect_names(definition, list_names)
         if not any(map(self._is_new, self._used_names[id(definition)])):
             return False
-        from dsm_native._tasks.shipping.namespaces import globals_of  # exact, but slow
+        with importing:
+            from dsm_native._tasks.shipping.namespaces import globals_of  # exact, but slow
 
         return any(map(self._is_new, _collect_names(definition, globals_of)))
 
@@ -157,7 +159,8 @@ def _is_guarded(path: str, name: str) -> bool:
 
 @lru_cache(maxsize=1)
 def _parse_guarded_definitions(source: bytes) -> set[str]:
-    import ast
+    with importing:
+        import ast
 
     guarded: set[str] = set()
     imported: set[str] = set()

@@ -99,13 +99,18 @@ class Supervisor:
         )
         self.processes: list[Any] = []
         self.places: list[Place] = []
-        self.threads: list[threading.Thread] = []
+        self._roles: dict[str, threading.Thread] = {}
         self._lock = threading.RLock()  # orders starts and wake-ups against the end
         self._pid = os.getpid()
         self._abandoned_at: int | None = None  # the number of jobs when the last worker failed
         self._is_stopped = self._is_joining = False
         self._deaths = DeathLog()
         self._longest_start = 0.0
+
+    @property
+    def threads(self) -> list[threading.Thread]:
+        """The threads that have started."""
+        return [*self._roles.values()]
 
     def _locate(self, index: int) -> tuple[Descriptor, int]:
         part, file = divmod(index, len(self._results))
@@ -118,13 +123,20 @@ class Supervisor:
         try:
             for _ in range(count):
                 place = Place(len(self.places), WorkerGauge(self.queue, len(self.places)))
-                self._start(place)
-                self.places.append(place)
+                try:
+                    self._start(place)
+                finally:
+                    if place.process is not None:  # also if Ctrl-C has followed its start
+                        self.places.append(place)
         finally:
             if self.threads:
                 self._wake_watcher()
             elif self.places:
-                self._start_threads()
+                try:
+                    self._start_threads()
+                except BaseException:  # after Ctrl-C, an executor must still work
+                    self._start_threads()
+                    raise
 
     def _start_threads(self) -> None:
         roles = {
@@ -132,10 +144,16 @@ class Supervisor:
             "collector": self._collect,
             "feeder": self.queue.sender.feed,
         }
-        for role, target in roles.items():
-            thread = threading.Thread(target=target, name=f"dsm-pool-{role}", daemon=True)
+
+        def run(role: str) -> None:
+            # An interrupted `start` may have created a thread, so two can compete for a role.
+            if self._roles.setdefault(role, own := threading.current_thread()) is own:
+                roles[role]()
+
+        for role in [one for one in roles if one not in self._roles]:
+            thread = threading.Thread(target=run, args=[role], name=f"dsm-pool-{role}", daemon=True)
             thread.start()
-            self.threads.append(thread)
+            self._roles.setdefault(role, thread)
 
     def _start(self, place: Place) -> None:
         with self._lock:

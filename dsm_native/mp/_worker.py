@@ -10,12 +10,9 @@ from contextlib import nullcontext
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
 
-from dsm_native._base.workers.worker_defaults import (
-    NO_DEFAULTS,
-    Defaults,
-    WorkerState,
-    pausing_handlers,
-)
+from dsm_native._base.log_forks import pausing_handlers
+from dsm_native._base.threads import importing
+from dsm_native._base.workers.worker_defaults import NO_DEFAULTS, Defaults, WorkerState
 from dsm_native._native import upstream
 from dsm_native._native.mp.call_queue import WorkerEnd
 from dsm_native._native.mp.spool import Spool
@@ -59,7 +56,7 @@ class Program:
         method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
         self._description = self.defaults.describe(method == "fork", self._starts >= workers)
         self._starts += 1
-        with pausing_handlers() if method == "fork" else nullcontext():
+        with upstream.repairing_locks(), pausing_handlers() if method == "fork" else nullcontext():
             self.threads.start_worker(process, method, workers)
         if method != "fork" or self._starts >= workers:  # the first forks copy no thread
             self.defaults.serve()
@@ -154,7 +151,8 @@ def _check_limits(
 ) -> tuple[int, float, int | None]:
     if type(retries) is int and retries in (0, 1) and task_timeout is memory_limit is None:
         return retries, 0.0, None  # the import below takes longer than the start of a pool
-    from dsm_native._base.workers.task_settings import check_settings
+    with importing:
+        from dsm_native._base.workers.task_settings import check_settings
 
     valid = check_settings(retries=retries, task_timeout=task_timeout, memory_limit=memory_limit)
     return valid.retries, valid.task_timeout or 0.0, valid.memory_limit

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from dsm_native._base.threads import importing
 from dsm_native._base.workers import native_threads, openmp_binding, thread_limits
 from dsm_native._native.mp.spool import reuse_heap_blocks
 from dsm_native.exceptions import UsageError
@@ -117,7 +118,8 @@ class WorkerThreads:
 
 
 def _check_count(value: Any) -> int:
-    from dsm_native._native.parsing import as_count
+    with importing:
+        from dsm_native._native.parsing import as_count
 
     count, high = as_count("threads_per_worker", value), thread_limits.THREADS_MAX
     if count is None or not 1 <= count <= high:

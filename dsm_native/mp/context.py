@@ -9,6 +9,8 @@ import multiprocessing
 from collections.abc import Callable, Iterable
 from multiprocessing import context as standard
 
+from dsm_native._native.upstream import repairing_locks
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
@@ -53,7 +55,8 @@ class Context(standard.BaseContext):
         threads_per_worker: Count | None = None,
     ) -> pool.Pool:
         """Create a `dsm_native.mp.pool.Pool`, which describes the arguments."""
-        from dsm_native.mp.pool import Pool
+        with repairing_locks():
+            from dsm_native.mp.pool import Pool
 
         args = processes, initializer, initargs, maxtasksperchild, self.get_context()
         return Pool(
@@ -68,33 +71,38 @@ class Context(standard.BaseContext):
         self, max_workers: int | None = None, mp_context: Any = None, *args: Any, **kwargs: Any
     ) -> executor.ProcessPoolExecutor:
         """Create a `dsm_native.mp.ProcessPoolExecutor` whose default context is this one."""
-        from dsm_native.mp._executor import ProcessPoolExecutor
+        with repairing_locks():
+            from dsm_native.mp._executor import ProcessPoolExecutor
 
         return ProcessPoolExecutor(max_workers, mp_context or self.get_context(), *args, **kwargs)
 
     def Manager(self) -> manager.Manager:
         """Create a manager whose pools come from this context."""
-        from dsm_native.mp._manager import Manager
+        with repairing_locks():
+            from dsm_native.mp._manager import Manager
 
-        return Manager(self.get_context())
+            return Manager(self.get_context())
 
     if not TYPE_CHECKING:  # the types are those of the base class
 
         def Pipe(self, duplex=True):
             """Return two connected ends. Without `duplex`, only the second one can send."""
-            from dsm_native._native.mp.pipe import create_pipe
+            with repairing_locks():
+                from dsm_native._native.mp.pipe import create_pipe
 
             return create_pipe(duplex)
 
         def Queue(self, maxsize=0):
             """Create a queue for at most `maxsize` items. 0 means no limit."""
-            from dsm_native.mp.queues import Queue
+            with repairing_locks():
+                from dsm_native.mp.queues import Queue
 
             return Queue(maxsize, ctx=self.get_context())
 
         def JoinableQueue(self, maxsize=0):
             """Create a queue that also has `task_done` and `join`."""
-            from dsm_native.mp.queues import JoinableQueue
+            with repairing_locks():
+                from dsm_native.mp.queues import JoinableQueue
 
             return JoinableQueue(maxsize, ctx=self.get_context())
 

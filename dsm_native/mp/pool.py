@@ -12,6 +12,7 @@ from multiprocessing import util
 from multiprocessing.context import BaseContext
 from multiprocessing.pool import ThreadPool as ThreadPool
 
+from dsm_native._base.threads import importing
 from dsm_native._base.workers.map_arguments import check_buffersize, check_chunksize
 from dsm_native._native.mp.call_queue import (
     MAP,
@@ -393,7 +394,8 @@ declare_absent(_ApplyResult, _MapResult, _IMapIterator, _IMapUnorderedIterator)
 def _open_progress(progress: Any, total: int) -> AbstractContextManager[Any]:
     if progress is None:
         return nullcontext()
-    from dsm_native._base.progress import open_progress
+    with importing:
+        from dsm_native._base.progress import open_progress
 
     return open_progress(progress, total)
 

@@ -15,6 +15,8 @@ job, context = contextvars.ContextVar("job", default="-"), lambda name: contextl
 log, stack = logging.getLogger("job"), contextlib.ExitStack()
 rotating = logging.handlers.RotatingFileHandler("job.log", maxBytes=1 << 20)
 
+initialize = None
+
 def add_job(record):
     record.job = job.get()
     return "hidden" not in record.getMessage()
@@ -31,7 +33,7 @@ def work(name):
 {setup}
 
 def run(module):
-    with module.get_context("fork").Pool(1) as pool:
+    with module.get_context("fork").Pool(1, initialize) as pool:
         pool.map(work, ["first", "second"])
     print(open("job.log").read(), "---", flush=True)
     os.truncate("job.log", 0)
@@ -88,7 +90,9 @@ class Bridge(logging.Handler):
     def emit(self, record):
         depth = [one.filename for one in inspect.stack()].index(record.pathname, 1)
         logger.opt(depth=depth, exception=record.exc_info).error(record.getMessage())
-logging.root.addHandler(Bridge())
+def initialize():  # the program would run it without the worker's frames and context
+    logging.root.handlers = [Bridge()]
+initialize()
 """,
 }
 

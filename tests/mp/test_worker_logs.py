@@ -1,5 +1,6 @@
 """A worker's log records reach the program's handlers once."""
 
+import asyncio
 import contextvars
 import logging
 import os
@@ -18,6 +19,7 @@ from processes import environment, eventually
 
 import dsm_native as dsm
 from dsm_native import mp
+from dsm_native._base import log_forks
 from dsm_native._base.workers import log_channel
 
 PRELUDE = """
@@ -119,10 +121,10 @@ if __name__ == "__main__":
 
 @pytest.fixture
 def run_script(tmp_path):
-    def run(source, kind):
+    def run(source, *arguments):
         (script := tmp_path / "job.py").write_text(PRELUDE + source)
         options = {"env": environment(), "cwd": tmp_path, "timeout": 200, "text": True}
-        ended = subprocess.run([sys.executable, script, kind], capture_output=True, **options)
+        ended = subprocess.run([sys.executable, script, *arguments], capture_output=True, **options)
         assert (ended.returncode, ended.stderr) == (0, "")
         return sorted(ended.stdout.splitlines())
 
@@ -278,10 +280,27 @@ def test_each_way_to_read_a_result_follows_its_records(handler):
 
 
 def test_result_arrives_although_a_handler_waits_for_its_reader(handler, monkeypatch):
-    monkeypatch.setattr(log_channel, "STALL_S", 0.05)
+    monkeypatch.setattr(log_forks, "STALL_S", 0.05)
     with mp.get_context("fork").Pool(1) as pool, handler.running:
         assert pool.apply(log_slowly, [7]) == 7
     eventually(lambda: handler.records, "the record is handled")
+
+
+@pytest.mark.parametrize("kind", ["fork", "nodes"])
+def test_event_loop_gets_a_result_while_its_handler_is_blocked(handler, monkeypatch, kind):
+    async def serve():
+        with handler.running:
+            assert await asyncio.get_running_loop().run_in_executor(executor, log_slowly, 7) == 7
+
+    monkeypatch.setattr(log_forks, "STALL_S", 1000)
+    with ExitStack() as stack:
+        if kind == "nodes":
+            executor = stack.enter_context(dsm.Cluster(nodes=1, stripes=64)).executor()
+        else:
+            executor = mp.get_context(kind).ProcessPoolExecutor(1)
+        with executor:
+            asyncio.run(serve())
+    assert [record.msg for record in handler.records] == ["7"]
 
 
 def log_and_check_lock(number):
@@ -291,6 +310,59 @@ def log_and_check_lock(number):
 def test_replacement_inherits_no_lock_of_a_running_handler(handler):
     with mp.get_context("fork").Pool(2, maxtasksperchild=1) as pool:
         assert pool.map(log_and_check_lock, range(12), 1) == [(one, False) for one in range(12)]
+
+
+FOREIGN_FORK = """
+import multiprocessing, os, time
+from dsm_native._base import log_forks
+
+class Remote(logging.Handler):
+    def emit(self, record):
+        with connection:
+            has_started.set()
+            while not (log_forks._forking or has_forked):
+                time.sleep(0.001)
+            with library:
+                logging.getLogger("client")
+
+def fork():
+    if (pid := os.fork()) == 0:
+        os._exit(connection.locked())
+    return os.waitpid(pid, 0)[1]
+
+if __name__ == "__main__":
+    connection, library, has_started = threading.Lock(), threading.Lock(), threading.Event()
+    log_forks.STALL_S, has_forked = 1000, False
+    logging.root.addHandler(Remote())
+    with open_pool() as pool:
+        # A library that is imported after the pool's start takes its lock before each fork.
+        import colorsys
+        release = library.release
+        os.register_at_fork(before=library.acquire, after_in_parent=release, after_in_child=release)
+        pool.apply_async(*((logging.error, ["line"]) if sys.argv[2] == "log" else (os._exit, [1])))
+        has_started.wait()
+        status, has_forked = fork(), True
+    print(status)
+"""
+
+
+@pytest.mark.parametrize("event", ["log", "death"])
+def test_fork_by_the_program_inherits_no_lock_of_a_running_handler(run_script, event):
+    source = "import warnings; warnings.simplefilter('ignore')" + FOREIGN_FORK
+    assert run_script(source, "fork", event) == ["0"]
+
+
+def test_fork_proceeds_although_a_handler_waits_for_its_thread(handler, monkeypatch):
+    monkeypatch.setattr(log_forks, "STALL_S", 0.05)
+    fork = mp.get_context("fork")
+    with fork.Pool(1) as pool:
+        with handler.running:
+            pool.apply_async(log_slowly, [7])
+            eventually(lambda: log_forks._handling, "the handler runs")
+            (child := fork.Process()).start()
+            child.join()
+        monkeypatch.undo()  # the pool's end must wait for the record
+    assert child.exitcode == 0
 
 
 def test_full_backlog_loses_no_record_and_retains_their_order(caplog, monkeypatch):
@@ -324,19 +396,26 @@ class JobFormatter(logging.Formatter):
 
 
 class Collector(logging.Handler):
-    text, is_patched = "", False
+    __slots__ = ("text",)
 
     def emit(self, record):
-        (real,) = logging.getLogger("collected").handlers
-        self.is_patched |= not {"filter", "format"}.isdisjoint(vars(real))
         self.text += self.format(record) + ";"
 
-    def __del__(self):
-        self.text = "closed"
+
+class MaskingCollector(Collector):
+    def emit(self, record):
+        record.msg = "***"
+        super().emit(record)
 
 
-class SlottedCollector(Collector):
-    __slots__ = ("socket",)
+class BracketingCollector(Collector):
+    def handle(self, record):
+        self.text += "<"
+        return super().handle(record)
+
+    def format(self, record):
+        assert isinstance(self.formatter, JobFormatter)
+        return super().format(record) + ">"
 
 
 def log_in_job(name):
@@ -349,18 +428,22 @@ def log_in_job(name):
     [
         (Collector, JobFormatter(), "a line;b line;"),
         (Collector, None, "line;line;"),
-        (SlottedCollector, logging.Formatter("%(levelno)s"), "40;40;"),
+        (MaskingCollector, logging.Formatter("%(levelno)s %(message)s"), "40 ***;40 ***;"),
+        (BracketingCollector, JobFormatter(), "<a line>;<b line>;"),
     ],
 )
-def test_custom_handler_gets_the_line_of_the_worker_without_a_patch(
+def test_custom_handler_gets_the_line_of_the_worker_and_stays_unchanged(
     monkeypatch, kind, formatter, expected
 ):
     (handler := kind()).setFormatter(formatter)
-    handler.addFilter(lambda _: job_name.get() != "none")
+    handler.text, subclasses = "", kind.__subclasses__()
+    handler.addFilter(has_job := lambda _: job_name.get() != "none")
     monkeypatch.setattr(logging.getLogger("collected"), "handlers", [handler])
     with mp.get_context("fork").Pool(1) as pool:
         pool.map(log_in_job, "ab")
-    assert (handler.text, handler.is_patched) == (expected, False)
+    assert handler.text == expected
+    assert (handler.formatter, handler.filters) == (formatter, [has_job])
+    assert kind.__subclasses__() == subclasses
 
 
 def test_close_ends_although_each_record_is_followed_by_another(monkeypatch):

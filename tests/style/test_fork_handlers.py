@@ -13,6 +13,8 @@ HANDLERS = {
     "it implements per-process state": ["_base/per_process.py"],
     "the parent must act around the fork": [
         "_base/fork_imports.py",
+        "_base/log_forks.py",
+        "_base/log_forks.py",
         "_base/threads.py",
         "_native/cluster/handle.pyx",
         "_native/cluster/inherited_locks.pxi",

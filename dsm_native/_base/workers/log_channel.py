@@ -7,7 +7,7 @@ full backlog makes a worker wait. Both sides check the user.
 
 A thread that is about to return a result calls `await_records`. It never runs a handler itself, so
 Ctrl-C loses no record. A handler may need that very thread, so the wait ends if one record takes
-`STALL_S`. Only a normal exit waits without a limit.
+`log_forks.STALL_S`. Only a normal exit waits without a limit.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from posix import urandom
 from typing import Any
 
-from dsm_native._base import exit_steps, threads
+from dsm_native._base import exit_steps, log_forks, threads
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.sockets import open_pair, open_socket
@@ -32,19 +32,15 @@ from dsm_native._base.workers.log_batches import flush_lines
 from dsm_native._native import steady_time as time
 from dsm_native._native.polling import is_readable
 
-STALL_S = 10.0
 BACKLOG_BYTES = 64 << 20
 GATHER_S = 0.005  # between two reads, unless a thread waits
 SOCKET_BYTES = 1 << 20  # the kernel may grant less, and at most twice as much
 _READ_BYTES = 64 << 10
-_POLL_S = 0.0002
 _CONNECTIONS_MAX = 4096  # that wait to be accepted
 _HEADER = struct.Struct("QQ")  # the monotonic time, and the length of the record
 _CREDENTIALS = struct.Struct("4xI4x")  # the user
 
 _servers: set[LogServer] = set()
-_handling_since: dict[int, float] = {}  # by thread
-_forking = PerProcess(lambda: threading.RLock())
 starting = PerProcess(lambda: threading.RLock())  # held while a server or its thread is created
 _sending = PerProcess(lambda: threading.RLock())
 _connections: dict[str, socket.socket] = {}  # in a worker: the idle one, by its address
@@ -59,29 +55,9 @@ def _is_same_user(connection: socket.socket) -> bool:
 
 
 def run_handlers(step: Callable[..., object], *arguments: object) -> None:
-    """Call a function, but not during the fork of a worker. Its exceptions are reported."""
-    thread = threading.get_ident()
-    try:
-        with _forking.get():
-            _handling_since[thread] = time.monotonic()
+    """Call a function, but not during a fork. Its exceptions are reported."""
+    with log_forks.running_handlers():
         threads.guarded(step, *arguments, what="a logging handler")
-    finally:
-        _handling_since.pop(thread, None)
-
-
-def _is_stalled(thread: int | None) -> bool:
-    now = time.monotonic()
-    return now - _handling_since.get(thread or 0, now) > STALL_S
-
-
-@contextlib.contextmanager
-def pausing_handlers() -> Iterator[None]:
-    """Let no handler run for a worker's record, so that a fork in the block inherits no lock."""
-    with _forking.get():
-        own = threading.get_ident()
-        while not all(one == own or _is_stalled(one) for one in _handling_since.copy()):
-            threads.sleep(_POLL_S)
-        yield
 
 
 class LogServer:
@@ -128,13 +104,13 @@ class LogServer:
         is_green = threads.green()
         while not request.acquire(timeout=0 if is_green else SLICE_S) and self._can_wait(has_limit):
             if is_green:
-                threads.sleep(_POLL_S)
+                threads.sleep(log_forks.POLL_S)
 
     def _can_wait(self, has_limit: bool) -> bool:
         thread = self._thread
         if thread is None or self not in _servers or thread.ident == threading.get_ident():
             return False
-        is_stalled = has_limit and _is_stalled(thread.ident)
+        is_stalled = has_limit and log_forks.is_stalled(thread.ident)
         return not (is_stalled or sys.is_finalizing() or threads.is_in_hub())
 
     def close(self) -> None:
@@ -250,7 +226,6 @@ def _await_all_records() -> None:
 
 def close_in_child() -> None:
     """After a fork, release the sockets of the parent."""
-    _handling_since.clear()
     for server in _servers.copy():  # or workers would connect to a program that has exited
         server._release()
     _close_connections()

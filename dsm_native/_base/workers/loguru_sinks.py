@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -55,13 +54,6 @@ def describe(for_forks: bool = False) -> Settings | None:
     sinks, lowest, levels, activation, patcher = found
     name = "" if patcher is None else getattr(patcher, "__name__", type(patcher).__name__)
     return Settings(sinks, lowest, [*map(tuple, levels.values())], [*activation], name, for_forks)
-
-
-def is_bridge(handler: Any) -> bool:
-    """Return whether a handler of `logging` calls loguru, which reads the caller's context."""
-    logger, emit = getattr(sys.modules.get("loguru"), "logger", None), handler.emit
-    names = getattr(getattr(emit, "__code__", None), "co_names", ()) if logger else ()
-    return any(type(emit.__globals__.get(name)) is type(logger) for name in names)
 
 
 # ---- in the program ------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ The errors are those of the standard library, or their subclasses with the same 
 
 from __future__ import annotations
 
+from dsm_native._base.threads import importing
 from dsm_native.exceptions import ArgumentTypeError, UsageError
 
 TYPE_CHECKING = False
@@ -17,7 +18,8 @@ COUNT_MAX = 1 << 30  # a larger chunk or buffer holds every input as well
 def _parse_count(name: str, value: Any) -> int | None:
     if type(value) is int:
         return value
-    from dsm_native._native.parsing import as_count  # too slow for the start of `mp.Pool`
+    with importing:
+        from dsm_native._native.parsing import as_count  # too slow for the start of `mp.Pool`
 
     return as_count(name, value)
 

@@ -54,12 +54,6 @@ def describe_logging(*options: bool) -> Any:
     return _load_logs().describe_logging(*options) if upstream.find_imported("logging") else None
 
 
-def pausing_handlers() -> contextlib.AbstractContextManager[None]:
-    """Return a context in which no thread of this process handles a worker's record."""
-    channel = upstream.find_imported("dsm_native._base.workers.log_channel")
-    return contextlib.nullcontext() if channel is None else channel.pausing_handlers()
-
-
 def get_application() -> str:
     """On a host's node, return the application of etcd that the program has open, or ""."""
     return "" if _served is None else _served[1]

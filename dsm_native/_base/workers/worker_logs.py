@@ -7,7 +7,7 @@ those of which the worker has an equal one. log_channel.py carries the records.
 A *twin* is the worker's copy of a handler of the program, from a fork or from the top level of the
 script. Its filters and its formatter run in the worker, where they see the live traceback and the
 context variables. The program then only writes the line (log_writers.py). A fork retains the
-handlers whose destination it shares with the program.
+handlers of plain files and streams, and writes to those itself.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.workers import log_channel, loguru_sinks
 from dsm_native._base.workers.log_batches import PIPE_BYTES, Destination, defer_line, flush_lines
 from dsm_native._base.workers.log_values import wrap_value
-from dsm_native._base.workers.log_writers import write_line
+from dsm_native._base.workers.log_writers import DEFAULT_FORMATTER, find_original, write_line
 from dsm_native._native.forks import call_in_child
 
 # `multiprocessing` configures its logger in each child. PyTorch traces if its logger has a handler.
@@ -74,7 +74,7 @@ def _list_streams(name: str) -> tuple[Any, Any]:
 
 
 def _describe_style(handler: logging.Handler) -> tuple[str, ...]:
-    parts = [handler.formatter, *handler.filters]
+    parts = [*map(find_original, [handler.formatter, *handler.filters])]
     names = [getattr(one, "__qualname__", type(one).__qualname__) for one in parts]
     fields = [item for one in parts for item in getattr(one, "__dict__", {}).items()]
     return *names, *(f"{name}={value}" for name, value in fields if type(value) is str)
@@ -87,7 +87,7 @@ def _filter_and_format(handler: Any, record: logging.LogRecord) -> tuple[Any, An
     record, text = passed if isinstance(passed, logging.LogRecord) else record, None
     if handler.formatter is not None or isinstance(handler, logging.StreamHandler):
         with contextlib.suppress(Exception):  # the handler's `emit` then reports the error
-            text = handler.format(record)
+            text = (handler.formatter or DEFAULT_FORMATTER).format(record)
     return text, record
 
 
@@ -105,7 +105,7 @@ def _is_shared_by_forks(handler: Any, is_replacement: bool) -> bool:
         # replaces the streams, and a replacement could inherit the console's lock from the program.
         is_plain = {type(handler.console.file), type(sys.stderr)} == {io.TextIOWrapper}
         return is_plain and not (handler.console.record or is_replacement)
-    return loguru_sinks.is_bridge(handler)
+    return False
 
 
 def describe_logging(for_forks: bool = False, is_replacement: bool = False) -> Settings | None:
@@ -177,7 +177,7 @@ def _emit(handler: Any, text: Any, record: logging.LogRecord) -> None:
     else:
         if isinstance(handler, logging.StreamHandler):  # it may have deferred lines
             flush_lines()
-        write_line(handler, text, record)
+        write_line(handler, None if handler.formatter is None else text, record)
 
 
 def _find_capacity(handler: Any) -> float:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.lifetime import unit
 from dsm_native._base.lifetime.stale_segments import control_of
+from dsm_native._base.log_forks import running_handlers
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
@@ -156,7 +157,8 @@ class EventLog:
         if logger is not None and (self._holds_lock or self._take_over(event)):
             if event.kind in DEATHS and event.detected_by == "kernel" and self._await_stop(event):
                 level, text = _STOP
-            logger.log(level, "cluster %r: %s", self._name, text.format(event))
+            with running_handlers():
+                logger.log(level, "cluster %r: %s", self._name, text.format(event))
 
     def _await_stop(self, event: NodeEvent) -> bool:
         """Return whether this unit is stopping. Wait briefly for its guard to announce that."""

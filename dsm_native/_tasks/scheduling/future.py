@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
-from dsm_native._base.threads import guarded
+from dsm_native._base.threads import guarded, is_in_event_loop
 from dsm_native._base.validation import check_flag
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks import task_lock
@@ -336,6 +336,8 @@ class TaskFuture(LazyFuture[Result]):
                 finally:
                     self._scheduler.abandon(self)
                 raise
+        elif is_in_event_loop():  # a slow log handler would stop all of its tasks
+            return
         self._submitter.await_records()
 
     def _read(self) -> None:
