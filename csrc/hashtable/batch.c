@@ -10,6 +10,7 @@
 #define HASHED_ITEMS 512u /* in one loop, apart from the counting, which would stall it */
 #define ITEM_BYTES (sizeof(dsm_ht_item) + sizeof(uint64_t))
 #define HUGE_SCRATCH_BYTES (4 * DSM_MIB)
+#define PREFETCHED_ITEMS_MAX 1024u
 #define TIMED_ITEMS_MIN 4096u
 
 void dsm_ht_batch_begin(dsm_ht_batch *batch, dsm_ht *table) {
@@ -94,6 +95,31 @@ static void place_single_key(dsm_ht_batch *batch) {
   if (batch->request.once.bytes) batch->checksum = sum_items(&batch->request, &hash, seed);
 }
 
+static inline uint64_t peek(const uint64_t *word) {
+  return dsm_load_relaxed_u64((const dsm_atomic_u64 *)word);
+}
+
+/* The portions of a small chunk are too short to hide their cache misses, so this prefetches for
+ * all of them. Without the lock, the directory may have been freed and the capacity may be that of
+ * another one. The only load from it stays within its block, and a wrong prefetch is harmless. */
+static void prefetch_buckets(const dsm_ht_batch *batch, uint64_t count) {
+  const dsm_ht *table = batch->table;
+  for (const dsm_ht_item *item = batch->items; item < batch->items + count; item++) {
+    const dsm_ht_shard_shm *shard = &table->shared->shards[item->hash % DSM_HT_SHARDS];
+    dsm_ht_view view = {.capacity = peek(&shard->capacity), .salt = peek(&shard->salt)};
+    uint64_t home = dsm_ht_home(&view, dsm_ht_tag(item->hash, batch->request.strings));
+    uint64_t offset = home * sizeof(dsm_ht_slot_shm), entry = 1 + offset / DSM_HT_PAGE_BYTES;
+    uint64_t directory = peek(&shard->slots);
+    if (peek(&shard->lock.epoch) != peek(&table->shared->epoch) ||
+        entry * sizeof entry >= dsm_ht_block_bytes(directory) ||
+        !dsm_load_acquire_u64(&table->windows[directory >> DSM_HT_WINDOW_SHIFT]))
+      continue;
+    uint64_t page = peek((const uint64_t *)dsm_ht_address(table, directory) + entry);
+    if (page >> DSM_HT_WINDOW_SHIFT < DSM_HT_WINDOWS)
+      __builtin_prefetch((uint8_t *)dsm_ht_address(table, page) + offset % DSM_HT_PAGE_BYTES);
+  }
+}
+
 static dsm_status load_chunk(dsm_ht_batch *batch) {
   uint64_t count = batch->request.count - batch->sorted;
   if (!batch->request.once.bytes) count = dsm_min(count, CHUNK_ITEMS);
@@ -102,6 +128,7 @@ static dsm_status load_chunk(dsm_ht_batch *batch) {
     place_single_key(batch);
   else
     sort_chunk(batch, count);
+  if (count > 1 && count <= PREFETCHED_ITEMS_MAX) prefetch_buckets(batch, count);
   batch->sorted += count;
   batch->pending = batch->touched;
   return DSM_OK;

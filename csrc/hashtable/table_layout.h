@@ -5,7 +5,7 @@
  * (batch.h). All arrays consist of equal pages (paged.h), so a growing shard reuses the pages that
  * another one has left, and the file can be backed with huge pages (pool.h).
  *
- *   I  only the holder of a shard's lock reads or writes the shard and its pages
+ *   I  only the holder of a shard's lock writes the shard and its pages, or relies on them
  *   I  every ordered store is a point at which the process may be killed. The next holder of the
  *      lock repairs the shard before it uses it (shard_lock.h)
  *   I  a shard or the pool is empty, whatever it contains, if its epoch is not that of the table.

@@ -181,7 +181,8 @@ cdef bint borrow_array(Column *column, object array) except -1:
     cdef Py_buffer *view = &column.view
     if column.kind >= STR or strcmp(Py_TYPE(array).tp_name, b"numpy.ndarray") != 0:
         return False
-    if array.dtype is not find_dtype(column.kind) and array.dtype != find_dtype(column.kind):
+    dtype = find_in_numpy(TYPE_NAMES[<int>column.kind])
+    if array.dtype is not dtype and array.dtype != dtype:
         return False
     PyObject_GetBuffer(array, view, PyBUF_STRIDES)
     if view.ndim != 1 or (view.strides[0] != 8 and view.len > 8) or <size_t>view.buf % 8:
@@ -192,18 +193,18 @@ cdef bint borrow_array(Column *column, object array) except -1:
     return True
 
 
-cdef tuple DTYPES = ()  # in the order of Type, and then `bool`
-cdef object create_array = None
+# By name. numpy is imported at first use, and threads may race for that.
+cdef dict numpy_objects = {}
 
 
-cdef object find_dtype(int index):
-    global DTYPES, create_array
-    if not DTYPES:
+cdef object find_in_numpy(str name):
+    # Returns the function `empty`, or a dtype.
+    found = numpy_objects.get(name)
+    if found is None:
         import numpy
 
-        create_array = numpy.empty
-        DTYPES = tuple(map(numpy.dtype, ("int64", "uint64", "float64", "bool")))
-    return DTYPES[index]
+        found = numpy_objects[name] = numpy.empty if name == "empty" else numpy.dtype(name)
+    return found
 
 
 cdef int read_other_batch(Column *column, object batch) except -1:

@@ -40,7 +40,6 @@ HEADER_BYTES = DSM_HT_FIRST_BYTES
 
 cdef enum:
     QUICK_KEYS_MAX = 4096  # a larger batch releases the GIL at once (gil.pxd)
-    BOOL = 3  # in DTYPES
 
 
 cdef object explain_failure(dsm_status status):
@@ -238,8 +237,8 @@ cdef class TableCalls:
             read_batch(&column, keys)
             result = None
             if operation != DSM_HT_DELETE:
-                dtype = find_dtype(<int>self.value_kind if operation == DSM_HT_GET else <int>BOOL)
-                result = create_array(column.count, dtype)
+                name = TYPE_NAMES[<int>self.value_kind] if operation == DSM_HT_GET else "bool"
+                result = find_in_numpy("empty")(column.count, find_in_numpy(name))
                 if operation == DSM_HT_GET:
                     batch.request.results = <uint64_t *>find_data(result)
                 else:
