@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from dsm_native._base.exit_steps import add_step, note_interrupted_exit, run_all_steps
 from dsm_native._base.lifetime import stale_segments
+from dsm_native._base.lifetime.refused_starts import record_acceptance
 from dsm_native._base.lifetime.spare_nodes import remove_idle
 from dsm_native._base.per_process import PerProcess, close_values
 from dsm_native._base.validation import (
@@ -502,6 +503,7 @@ def attach(name: str | Cluster, *, lock_timeout: Duration = 10.0) -> Cluster:
         return own
     end_if_expired(name, rules.REOPEN)
     handle = Handle.attach(name)
+    record_acceptance(handle)
     revive(handle)
     cluster = Cluster._of(handle, lock_timeout)
     unlinking.watch(handle)

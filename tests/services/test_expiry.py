@@ -300,7 +300,7 @@ def test_only_a_failed_exit_after_a_refusal_spares_the_linger(
 
 
 @pytest.mark.parametrize("when", ["before", "meanwhile", "after"])
-@pytest.mark.parametrize("call", ["open(sys.argv[1])"])
+@pytest.mark.parametrize("call", ["attach(sys.argv[1])", "open(sys.argv[1])"])
 def test_accepted_client_extends_the_linger_beside_a_refused_one(name, is_renewed, when, call):
     def visit_if(moment):
         if when == moment:
@@ -313,6 +313,15 @@ def test_accepted_client_extends_the_linger_beside_a_refused_one(name, is_renewe
         open_object(cluster, "semaphore", True)
     visit_if("after")
     assert not is_renewed(ends)
+
+
+def test_worker_may_start_before_a_refused_one_has_exited(name, is_renewed):
+    ends = leave_lingering(name)
+    with dsm.open(name) as cluster, pytest.raises(dsm.UsageError):
+        open_object(cluster, "semaphore", True)
+    with pytest.raises(dsm.UsageError), dsm.open(name) as cluster:
+        open_object(cluster, "semaphore", True)
+    assert is_renewed(ends)
 
 
 def test_refused_service_starts_from_its_directory_after_the_linger(name, tmp_path, monkeypatch):

@@ -156,8 +156,8 @@ def test_offsets_match_the_core():
     for field in "held", "used_at":
         assert f"#define {field.upper()}_OFFSET {fields.pop(field)[0]}u" in core
     assert sum(header.FIELDS["used_at"]) == latest.OFFSET
-    first, *_ = (fields.pop(field)[0] for field in ("former_ends", "refused_ends", "resumed_at"))
-    values[f"(sizeof(dsm_control_shm) <= {first})"] = 1
+    for field in "has_failed", "former_ends", "refused_ends", "resumed_at":
+        values[f"(sizeof(dsm_control_shm) <= {fields.pop(field)[0]})"] = 1
     for field, (offset, size) in fields.items():
         values[f"offsetof(dsm_control_shm, {field})"] = offset
         values[f"sizeof(((dsm_control_shm *)0)->{field})"] = size

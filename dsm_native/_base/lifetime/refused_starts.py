@@ -1,14 +1,15 @@
 """Keeps a start that fails on a refused setting from extending the cluster's `linger`.
 
 A supervisor restarts such a program, and each attempt would keep the refusing cluster alive.
-Three fields of the control header (_native/lifetime/header.py) therefore let it end on time:
+These fields of the control header (_native/lifetime/header.py) therefore let it end on time:
 
     former_ends   The end time that the cluster had when `open` last resumed it, or 0
     resumed_at    The time of that call
-    refused_ends  The value of `ends` that a failed start has caused
+    refused_ends  The value of `ends` that a refused client has caused
+    has_failed    Whether such a client has failed since that call. Its exit may come late.
 
-`former_ends` applies while `ends` equals `refused_ends`, so any later client cancels it. A client
-that calls `attach`, or leaves without a refusal, clears it. A kill records nothing.
+`former_ends` applies after a failure, and only while `ends` equals `refused_ends`. A client that
+calls `attach`, or leaves without a refusal, clears it. A kill records nothing.
 """
 
 from __future__ import annotations
@@ -34,10 +35,14 @@ REMEDY = "pass that setting, or use another name"
 _refused_at: HandleSlot[float] = HandleSlot()
 
 
-def is_cut_short(control: int) -> bool:
-    """Return whether only failed starts have used the cluster since it began to linger."""
+def _was_refused_last(control: int) -> bool:
     is_last = header.read(control, "refused_ends") == header.read(control, "ends")
     return is_last and header.read(control, "former_ends") != 0
+
+
+def is_cut_short(control: int) -> bool:
+    """Return whether only failed starts have used the cluster since it began to linger."""
+    return _was_refused_last(control) and header.read(control, "has_failed") != 0
 
 
 def read_end(control: int) -> float:
@@ -71,10 +76,14 @@ def _lingers(control: int) -> bool:
 def record_resumption(name: str) -> None:
     """Record the end time of a lingering cluster, which the caller's attachment will clear."""
     with contextlib.suppress(OSError), _opening(f"{FOLDER}/{control_of(name)}") as control:
-        if _lingers(control):
-            ends = read_end(control)
+        if not _lingers(control):
+            return
+        ends, now = read_end(control), time.monotonic()
+        left_at = ends - header.read_seconds(control, "linger")
+        if not (_was_refused_last(control) and now < left_at + FAILURE_S):  # it may be exiting
             header.write(control, "former_ends", int(ends * 1000) if ends < float("inf") else 0)
-            header.write(control, "resumed_at", int(time.monotonic() * 1000))
+        header.write(control, "has_failed", 0)
+        header.write(control, "resumed_at", int(now * 1000))
 
 
 def record_acceptance(handle: Handle) -> None:
@@ -109,10 +118,9 @@ def close_client(handle: Handle) -> None:
         return
     path, error = f"{FOLDER}/{control_of(handle.name)}", sys.exception()
     with contextlib.suppress(OSError), _opening(path) as control:
-        if not (_lingers(control) and header.read_seconds(control, "ends")):
-            return  # another client remains
-        ends = header.read(control, "ends")
-        if isinstance(error, Exception):
-            header.write(control, "refused_ends", ends)
-        else:
-            write_at_failed_exit(os.fsencode(path), header.FIELDS["refused_ends"][0], ends)
+        if _lingers(control) and header.read_seconds(control, "ends"):  # no other client remains
+            header.write(control, "refused_ends", header.read(control, "ends"))
+            if isinstance(error, Exception):
+                header.write(control, "has_failed", 1)
+            else:
+                write_at_failed_exit(os.fsencode(path), header.FIELDS["has_failed"][0], 1)

@@ -25,6 +25,7 @@ FIELDS = {
     "saved_at": (912, 8),
     "saved_visits": (920, 8),
     # These follow the struct. checkpoints/latest.py has the next bytes.
+    "has_failed": (1976, 8),
     "former_ends": (1984, 8),
     "refused_ends": (1992, 8),
     "held": (2000, 8),
