@@ -90,7 +90,7 @@ CALLS = [
     *on("region cache causal eventual", *REGION),
     *on("causal eventual", *REPLICAS),
     *on("region cache", "$.apply('n', abs)"),
-    *on("region", *TRANSACTION),
+    *on("region", *TRANSACTION, "$.snapshot()"),
     *(f"with region.transaction() as both: tx = both.region(other); {step}" for step in STEPS),
     *(f"store.get({key})" for key in KEYS),
     *(f"store.put({key}, 1)" for key in KEYS),
@@ -347,6 +347,7 @@ REASONS = {
     "EtcdCounter.* EtcdQueue.* HostsPool.*": REMOTE,
     "SQLite.* Redis.*": STORE,
     "Cache.transact* ReplicatedRegion.transact*": REFUSED,
+    "Cache.snapshot ReplicatedRegion.snapshot ConsensusRegion.snapshot": REFUSED,
     "Memoized.* TaskFuture.set_* TransactionRegion.__enter__": INDIRECT,
     "prometheus.*.collect prometheus.*.labels prometheus.Metric.add_sample": INDIRECT,
 }

@@ -1,4 +1,4 @@
-"""Listings, prefixes, key locks and array rows, each against its peer within one run."""
+"""Listings, prefixes, snapshots, key locks and array rows, each against its peer within one run."""
 
 import itertools
 import multiprocessing
@@ -13,6 +13,7 @@ from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, interleave, one_round, ratio
 from benches.harness.targets import Target
 from benches.peers import PeerAbsentError, open_peer
+from benches.regions import _snapshots
 
 SMALL_KEYS = 100
 PREFIX, PREFIX_KEYS = "user:7:", 20
@@ -167,6 +168,7 @@ def calls(rounds: int, objects: int) -> Findings:
 
 
 TARGETS = (
+    *_snapshots.TARGETS,
     Target("list_keys_beside", "list 100 keys beside a region of 1,000,000 / alone", 3.0, 1.2),
     Target("list_items_beside", "list 100 items beside a region of 1,000,000 / alone", 3.0, 1.2),
     Target(
@@ -181,6 +183,7 @@ TARGETS = (
     Target("array_row_128", "atomic write of a row of 128 / multiprocessing.Lock, numpy", 2.0, 1.0),
 )
 COMPARISONS = (
+    *_snapshots.COMPARISONS,
     Comparison(
         "Lock a key, change it, unlock",
         "key_lock_value",
@@ -209,6 +212,6 @@ COMPARISONS = (
 
 
 def measure(quick: bool) -> Findings:
-    if quick:
-        return calls(rounds=3, objects=20_000)
-    return calls(rounds=20, objects=1_000_000)
+    found = calls(rounds=3, objects=20_000) if quick else calls(rounds=20, objects=1_000_000)
+    found.merge(_snapshots.measure(quick))
+    return found

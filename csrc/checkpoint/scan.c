@@ -6,6 +6,7 @@
 #include "../base/crash.h"
 #include "../mem/pin.h"
 #include "../mem/region_record.h"
+#include "../stripe/losses.h"
 #include "../stripe/stripe.h"
 #include "scan_slice.h"
 #include "../object/stripe_lock.h"
@@ -25,6 +26,15 @@ void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan,
   uint64_t regions;
   if (dsm_region_count(&call, &regions) != DSM_OK) regions = 0; /* reported when the scan starts */
   for (uint32_t i = 0; i < regions; i++) scan->hidden[i] = !dsm_snapshot_includes(space, i);
+}
+
+void dsm_checkpoint_scan_init_region(const dsm_space *space, dsm_checkpoint_scan *scan,
+                                     uint64_t number, uint16_t region, const dsm_key *prefix,
+                                     uint64_t *gens) {
+  dsm_checkpoint_scan_init(space, scan, number, NULL, gens);
+  scan->has_one_region = true;
+  scan->region = region;
+  scan->prefix = prefix;
 }
 
 void dsm_checkpoint_scan_drop(dsm_space *space, dsm_checkpoint_scan *scan) {
@@ -64,6 +74,9 @@ static void write_value(dsm_space *space, dsm_checkpoint_scan *scan, dsm_frames 
 /* Reads the stripe's snapshot state and its location. The stripe's lock is held. */
 static dsm_status enter(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route) {
   dsm_preimage_stripe saved_stripe;
+  if (scan->has_one_region && dsm_losses_count(call->space, scan->stripe))
+    return dsm_fail(call, DSM_NO_REPLICAS, "some keys of the stripe were lost", route->nodes[0],
+                    scan->stripe, 0, 0);
   DSM_TRY(dsm_preimage_stripe_read(call, scan->number, scan->stripe, &saved_stripe));
   for (uint32_t i = 0; i < route->count && !saved_stripe.noted; i++) {
     uint64_t gen;

@@ -14,6 +14,9 @@
  * fails validation at the primary, a backup's is used. If no replica validates, the scan fails with
  * DSM_CORRUPT.
  *
+ * The scan of one region reads only the objects whose slots have that region's tag. If a stripe has
+ * fewer such slots than the region's summary counts, the scan verifies all of its objects instead.
+ *
  * One thread at a time. Waits at most call->wait_ms for a stripe's lock. May be killed anywhere.
  */
 #ifndef DSM_CHECKPOINT_SCAN_H
@@ -65,12 +68,21 @@ typedef struct dsm_checkpoint_scan {
   uint64_t added_left;   /* marks that remain to be checked for the list of added objects */
   uint64_t objects, value_bytes, stripes; /* written so far */
   bool hidden[DSM_REGIONS_MAX];           /* regions that are not saved */
+  bool has_one_region;
+  uint16_t region;
+  const dsm_key *prefix; /* NULL, or the kind and the first bytes of the wanted keys */
+  uint32_t tag;          /* 0, or the region tag of the only slots to read in this stripe */
   dsm_scan_value large;
 } dsm_checkpoint_scan;
 
 /* `gens` must have an entry for every stripe. `gens_before` is NULL for a full scan. */
 void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan, uint64_t number,
                               const uint64_t *gens_before, uint64_t *gens);
+/* Prepares the scan of a snapshot from dsm_snapshot_begin_region. It borrows `prefix`. Filling then
+ * also fails with DSM_NO_REPLICAS if a stripe has lost unknown keys. */
+void dsm_checkpoint_scan_init_region(const dsm_space *space, dsm_checkpoint_scan *scan,
+                                     uint64_t number, uint16_t region, const dsm_key *prefix,
+                                     uint64_t *gens);
 /* Adds frames while the buffer has space, and sets *done after the last stripe. On
  * DSM_LOCK_TIMEOUT, call again. Also fails with DSM_CORRUPT, DSM_OS (no memory) or DSM_TOO_MANY (no
  * free pin). */

@@ -6,13 +6,15 @@
 #include "../mem/pin.h"
 #include "../mem/region_record.h"
 #include "../stripe/stripe.h"
+#include "../stripe/summary.h"
+#include "../object/scan.h"
 #include "../object/stripe_lock.h"
 
 /* Slots are contiguous but objects are scattered, so page walks dominate the cost of a cold object.
- * The first lines of a group of objects are therefore prefetched together, which overlaps their
- * walks. Each whole object is prefetched a few slots before its turn. */
-#define AHEAD_GROUP 16u
-#define AHEAD_SLOTS 4u
+ * The headers of many objects are therefore prefetched together, which overlaps their walks. Each
+ * whole object is prefetched shortly before its turn. */
+#define AHEAD_HEADERS 16u
+#define AHEAD_OBJECTS 2u
 #define AHEAD_BYTES 2048u /* per object; the hardware prefetcher handles the rest */
 
 static bool needs_marks(const dsm_checkpoint_scan *scan) {
@@ -98,6 +100,11 @@ static bool append(dsm_checkpoint_scan *scan, dsm_slice *slice, const source *ob
   return true;
 }
 
+static bool lacks_prefix(const dsm_checkpoint_scan *scan, const source *object) {
+  dsm_key key = {object->key, object->header.key_bytes, object->header.key_kind, 0, 0};
+  return scan->prefix && !dsm_key_has_prefix(&key, scan->prefix);
+}
+
 static bool is_large(const dsm_header *header) {
   return header->flags & DSM_OBJECT_ALIGNED && header->value_bytes > DSM_PREIMAGE_COPY_BYTES_MAX;
 }
@@ -162,6 +169,7 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
   DSM_TRY(dsm_slot_object(call, node, scan->stripe, slot, &header, &key));
   if (header.version > scan->gen || scan->hidden[header.region]) return DSM_OK;
   source object = source_at(call->space, node, slot, &header, &key);
+  if (lacks_prefix(scan, &object)) return DSM_OK;
   const char *what = "checksum mismatch in the object";
   if (header.version <= scan->after) {
     mark(scan, header.version, key.hash);
@@ -209,28 +217,11 @@ static dsm_status find_table(dsm_call *call, dsm_checkpoint_scan *scan, const ds
   return status;
 }
 
-/* The object of an upcoming slot, or NULL. */
-static const dsm_object_shm *upcoming_object(const dsm_space *space, unsigned node,
-                                             const dsm_table *table, uint32_t at) {
-  if (at >= table->capacity) return NULL;
-  uint64_t slot = dsm_load_relaxed_u64(&table->slots[at]);
-  if (slot <= DSM_SLOT_TOMBSTONE || !dsm_offset_fits(space, dsm_slot_offset(slot))) return NULL;
-  return dsm_object_at(space, node, dsm_slot_offset(slot));
-}
-
-static void ask_for_group(const dsm_space *space, unsigned node, const dsm_table *table,
-                          uint32_t at) {
-  for (uint32_t end = at + AHEAD_GROUP; at < end; at++) {
-    const dsm_object_shm *object = upcoming_object(space, node, table, at);
-    if (object) __builtin_prefetch(object);
-  }
-}
-
-/* The unverified length is used only for prefetching, which cannot fault. */
-static void prefetch_object(const dsm_space *space, unsigned node, const dsm_table *table,
-                            uint32_t at) {
-  const dsm_object_shm *object = upcoming_object(space, node, table, at);
-  if (!object) return;
+/* The unverified offset and length are used only for prefetching, which cannot fault. */
+__attribute__((always_inline)) static inline void prefetch_object(const dsm_space *space,
+                                                                  unsigned node, uint64_t slot) {
+  if (!dsm_offset_fits(space, dsm_slot_offset(slot))) return;
+  const dsm_object_shm *object = dsm_object_at(space, node, dsm_slot_offset(slot));
   dsm_header header;
   dsm_header_read(object, &header);
   uint64_t bytes = header.value_offset + header.value_bytes;
@@ -239,14 +230,69 @@ static void prefetch_object(const dsm_space *space, unsigned node, const dsm_tab
     __builtin_prefetch((const uint8_t *)object + line);
 }
 
-static void ask_ahead(const dsm_space *space, unsigned node, const dsm_table *table, uint32_t at,
-                      uint32_t visited) {
-  if (visited == 0) {
-    ask_for_group(space, node, table, at);
-    for (uint32_t i = 0; i < AHEAD_SLOTS; i++) prefetch_object(space, node, table, at + i);
+static bool is_wanted(const dsm_checkpoint_scan *scan, uint64_t slot) {
+  if (scan->tag) return dsm_slot_region_tag(slot) == scan->tag;
+  return (slot != DSM_SLOT_EMPTY) & (slot != DSM_SLOT_TOMBSTONE);
+}
+
+/* Sets scan->tag for a stripe of which one region is wanted. False if the region has no keys. */
+static bool choose_tag(const dsm_space *space, dsm_checkpoint_scan *scan, const dsm_table *table) {
+  bool ok;
+  uint64_t count = dsm_summary_count(dsm_summary_read(space, scan->region, scan->stripe, &ok));
+  uint32_t tag = dsm_region_tag(scan->region), tagged = 0;
+  if (ok && count == 0) return false;
+  for (uint32_t at = 0; at < table->capacity; at++)
+    tagged += dsm_slot_region_tag(dsm_load_relaxed_u64(&table->slots[at])) == tag;
+  scan->tag = ok && tagged >= count ? tag : 0;
+  return true;
+}
+
+/* The slots of one slice whose objects are read. */
+typedef struct slot_list {
+  uint32_t count, end; /* end: the position after the slice */
+  uint32_t positions[DSM_CHECKPOINT_SCAN_SLOTS];
+  uint64_t words[DSM_CHECKPOINT_SCAN_SLOTS];
+} slot_list;
+
+/* The loop has no branch that depends on a slot, because the empty ones are unpredictable. */
+static void collect_slots(const dsm_checkpoint_scan *scan, const dsm_table *table, uint32_t end,
+                          slot_list *out) {
+  uint32_t at = scan->slot, count = 0;
+  if (end > at + DSM_CHECKPOINT_SCAN_SLOTS) end = at + DSM_CHECKPOINT_SCAN_SLOTS;
+  for (; at < end; at++) {
+    out->positions[count] = at;
+    out->words[count] = dsm_load_relaxed_u64(&table->slots[at]);
+    count += is_wanted(scan, out->words[count]);
   }
-  if (visited % AHEAD_GROUP == 0) ask_for_group(space, node, table, at + AHEAD_GROUP);
-  prefetch_object(space, node, table, at + AHEAD_SLOTS);
+  out->count = count;
+  out->end = at;
+}
+
+static dsm_status write_slots(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route,
+                              unsigned node, const slot_list *list, dsm_slice *slice) {
+  const dsm_space *space = call->space;
+  for (uint32_t i = 0; i < list->count && i < AHEAD_HEADERS; i++)
+    dsm_prefetch_object(space, node, list->words[i]);
+  for (uint32_t i = 0; i < list->count; i++) {
+    uint64_t slot = list->words[i], other;
+    unsigned place = node;
+    bool full = false;
+    if (i + AHEAD_HEADERS < list->count)
+      dsm_prefetch_object(space, node, list->words[i + AHEAD_HEADERS]);
+    if (i + AHEAD_OBJECTS < list->count)
+      prefetch_object(space, node, list->words[i + AHEAD_OBJECTS]);
+    scan->slot = list->positions[i];
+    dsm_status status = write_object(call, scan, slice, node, slot, &full);
+    if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
+      DSM_TRY(salvage(call, scan->stripe, route, slot, scan->gen, &place, &other));
+      status = write_object(call, scan, slice, place, other, &full);
+    }
+    DSM_TRY(status);
+    scan->slot += !full;
+    if (full || scan->large.active || slice->used > DSM_CHECKPOINT_SCAN_BYTES) return DSM_OK;
+  }
+  scan->slot = list->end;
+  return DSM_OK;
 }
 
 dsm_status dsm_slice_fill(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route,
@@ -259,26 +305,12 @@ dsm_status dsm_slice_fill(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_r
       (uint64_t)node << 56;
   if (scan->slot && word != scan->table_word) scan->slot = 0, scan->mark_count = 0;
   scan->table_word = word;
-  bool full = false;
   uint32_t end = table.slots ? table.capacity : 0;
-  for (uint32_t visited = 0; scan->slot < end && visited < DSM_CHECKPOINT_SCAN_SLOTS;
-       visited++, scan->slot++) {
-    uint64_t slot = dsm_load_relaxed_u64(&table.slots[scan->slot]), other;
-    unsigned place = node;
-    ask_ahead(call->space, node, &table, scan->slot, visited);
-    if (slot == DSM_SLOT_EMPTY || slot == DSM_SLOT_TOMBSTONE) continue;
-    dsm_status status = write_object(call, scan, slice, node, slot, &full);
-    if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
-      DSM_TRY(salvage(call, scan->stripe, route, slot, scan->gen, &place, &other));
-      status = write_object(call, scan, slice, place, other, &full);
-    }
-    DSM_TRY(status);
-    if (full) return DSM_OK;
-    if (scan->large.active || slice->used > DSM_CHECKPOINT_SCAN_BYTES) {
-      scan->slot++;
-      break;
-    }
-  }
+  if (scan->has_one_region && end && scan->slot == 0 && !choose_tag(call->space, scan, &table))
+    end = 0;
+  slot_list list;
+  collect_slots(scan, &table, end, &list);
+  DSM_TRY(write_slots(call, scan, route, node, &list, slice));
   scan->scanned = scan->slot >= end;
   return DSM_OK;
 }
@@ -318,10 +350,10 @@ dsm_status dsm_slice_preimage(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sli
     source object;
     DSM_TRY(dsm_preimage_read(call, scan->saved, scan->stripe, &saved));
     bool good = saved_source(call->space, saved, &object);
-    bool known = good && object.header.version <= scan->after;
-    if (good && !known && (saved->pinned || is_large(&object.header))) {
+    bool is_omitted = good && (object.header.version <= scan->after || lacks_prefix(scan, &object));
+    if (good && !is_omitted && (saved->pinned || is_large(&object.header))) {
       begin_large(scan, &object, DSM_PIN_NONE);
-    } else if (good && !known) {
+    } else if (good && !is_omitted) {
       if (slice->used + record_bytes(&object.header) > DSM_FRAME_BYTES_MAX) return DSM_OK;
       good = append(scan, slice, &object);
     }

@@ -23,13 +23,6 @@ static dsm_status sweep(dsm_call *call) {
   return DSM_OK;
 }
 
-static void limbo_hints(const dsm_space *space) {
-  dsm_fence_seq_cst();
-  for (uint32_t node = 0; node < space->node_count; node++)
-    if (dsm_space_present(space, node))
-      dsm_store_release_u32(&dsm_space_node(space, node)->arena.limbo_hint, 1);
-}
-
 /* Discards all saved objects. No writer may still be storing into the area. */
 static void discard(const dsm_space *space) {
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(space);
@@ -62,7 +55,7 @@ dsm_status dsm_snapshot_restart(dsm_call *call, uint64_t *number) {
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(space);
   if (dsm_load_acquire_u64(snapshot_word(space)) != 0) {
     dsm_store_seq_cst_u64(snapshot_word(space), 0);
-    limbo_hints(space);
+    dsm_preimage_release_runs(space);
   }
   DSM_CRASH_POINT("snapshot.claimed");
   if (dsm_load_acquire_u64(&snapshot->saved_bytes) || dsm_load_acquire_u64(&snapshot->pin_count)) {
@@ -78,18 +71,26 @@ dsm_status dsm_snapshot_restart(dsm_call *call, uint64_t *number) {
   return DSM_OK;
 }
 
-dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number) {
+static dsm_status begin(dsm_call *call, uint32_t scope, uint64_t *number) {
   dsm_nodes_catch_up(call);
   DSM_TRY(dsm_nodes_require_mapped(call));
   DSM_TRY(claim(call));
-  dsm_store_relaxed_u32(&dsm_space_saving(call->space)->everything, 0);
+  dsm_store_relaxed_u32(&dsm_space_saving(call->space)->everything, scope);
   dsm_status status = dsm_snapshot_restart(call, number);
   if (status != DSM_OK) dsm_store_release_u64(&dsm_space_snapshot(call->space)->owner, 0);
   return status;
 }
 
+dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number) {
+  return begin(call, DSM_SCOPE_SAVED_REGIONS, number);
+}
+
+dsm_status dsm_snapshot_begin_region(dsm_call *call, uint16_t region, uint64_t *number) {
+  return begin(call, DSM_SCOPE_ONE_REGION + region, number);
+}
+
 void dsm_snapshot_include_everything(const dsm_space *space) {
-  dsm_store_seq_cst_u32(&dsm_space_saving(space)->everything, 1);
+  dsm_store_seq_cst_u32(&dsm_space_saving(space)->everything, DSM_SCOPE_EVERYTHING);
 }
 
 /* The registry lock is held. */
@@ -130,7 +131,7 @@ void dsm_snapshot_end(dsm_call *call, bool clean) {
   dsm_store_seq_cst_u64(snapshot_word(space), 0);
   DSM_CRASH_POINT("snapshot.closed");
   dsm_nodes_catch_up(call);
-  limbo_hints(space);
+  dsm_preimage_release_runs(space);
   /* Without the sweep, a writer may still be saving. If it times out, the next checkpoint
    * discards. */
   dsm_call quiet = *call;

@@ -41,6 +41,8 @@
 /* Makes the caller the checkpointer. Returns DSM_LOCK_TIMEOUT with the current checkpointer in the
  * fault, DSM_STORE_FULL, or DSM_CORRUPT if a stripe is quarantined. */
 dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number);
+/* Like dsm_snapshot_begin, for a snapshot of one region. Writers save no other region's objects. */
+dsm_status dsm_snapshot_begin_region(dsm_call *call, uint16_t region, uint64_t *number);
 /* Sets the snapshot point. Returns DSM_RETRY if the array directory has changed since `arrays_sum`
  * was computed. Waits for the registry lock, which protects that directory, and can fail with
  * DSM_LOCK_TIMEOUT. */

@@ -46,11 +46,6 @@ typedef struct pass {
   uint64_t candidates[CANDIDATES_MAX];
 } pass;
 
-static inline bool has_prefix(const dsm_key *key, const dsm_key *prefix) {
-  return dsm_key_same_kind(key->kind, prefix->kind) && key->length >= prefix->length &&
-         dsm_copy_compare(key->bytes, prefix->bytes, prefix->length) == 0;
-}
-
 /* Appends the key of one slot if it is selected. False if the data was inconsistent. */
 static inline bool append(const dsm_space *space, unsigned node, uint64_t slot, listing *self) {
   dsm_header header;
@@ -62,7 +57,8 @@ static inline bool append(const dsm_space *space, unsigned node, uint64_t slot, 
   dsm_scan kind = header.codec == DSM_CODEC_ABSENT ? DSM_SCAN_ABSENT : DSM_SCAN_PRESENT;
   self->count += kind == DSM_SCAN_PRESENT;
   self->marks |= dsm_marks_of_object(key.hash, header.codec);
-  if (!(self->which & kind) || (self->prefix && !has_prefix(&key, self->prefix))) return true;
+  if (!(self->which & kind) || (self->prefix && !dsm_key_has_prefix(&key, self->prefix)))
+    return true;
   uint64_t start = self->used, word = (uint64_t)key.kind << 32 | key.length;
   self->used += 8 + ((key.length + 7ull) & ~7ull);
   if (self->used > self->capacity) return true;

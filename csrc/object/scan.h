@@ -13,6 +13,11 @@
 
 #include "../stripe/table.h"
 
+static inline bool dsm_key_has_prefix(const dsm_key *key, const dsm_key *prefix) {
+  return dsm_key_same_kind(key->kind, prefix->kind) && key->length >= prefix->length &&
+         dsm_copy_compare(key->bytes, prefix->bytes, prefix->length) == 0;
+}
+
 /* Writes the stripe's keys into the buffer and sets *used to the bytes written. Each key is one
  * word (kind << 32 | length), followed by its bytes padded to 8. On DSM_TOO_MANY, *used is the
  * required capacity. */

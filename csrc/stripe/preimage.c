@@ -7,6 +7,8 @@
 #include "../mem/saving.h"
 
 #define LINE_MASK ((uint64_t)DSM_LINE_BYTES - 1)
+#define OWNER_CHECK_CHANGES 512u /* one of so many changes checks that the checkpointer lives */
+#define REGION_AHEAD_BYTES (128u << 10) /* most snapshots of one region save very little */
 
 /* The hidden regions of large queue items, by replication factor, and of detached tasks. */
 static const char work_regions[][20] = {
@@ -15,10 +17,16 @@ static const char work_regions[][20] = {
     "call parts", "call part counts", "call part holders"};
 _Static_assert(DSM_REPLICAS_MAX == 5, "each replication factor of a queue has its region");
 
-bool dsm_snapshot_includes(const dsm_space *space, uint32_t region) {
-  if (dsm_region_is_saved(space, region)) return true;
+static uint32_t read_scope(const dsm_space *space) {
   dsm_fence_acquire(); /* the scope was stored before the snapshot word, which a writer has read */
-  if (!dsm_load_relaxed_u32(&dsm_space_saving(space)->everything)) return false;
+  return dsm_load_relaxed_u32(&dsm_space_saving(space)->everything);
+}
+
+bool dsm_snapshot_includes(const dsm_space *space, uint32_t region) {
+  uint32_t scope = read_scope(space);
+  if (scope >= DSM_SCOPE_ONE_REGION) return region == scope - DSM_SCOPE_ONE_REGION;
+  if (dsm_region_is_saved(space, region)) return true;
+  if (scope != DSM_SCOPE_EVERYTHING) return false;
   for (size_t i = 0; i < sizeof work_regions / sizeof *work_regions; i++)
     if (dsm_region_is_hidden_as(space, region, work_regions[i])) return true;
   return false;
@@ -107,6 +115,31 @@ static bool save(dsm_call *call, const dsm_replaced *replaced, uint32_t replica,
   return true;
 }
 
+void dsm_preimage_release_runs(const dsm_space *space) {
+  dsm_fence_seq_cst();
+  for (uint32_t node = 0; node < space->node_count; node++)
+    if (dsm_space_present(space, node))
+      dsm_store_release_u32(&dsm_space_node(space, node)->arena.limbo_hint, 1);
+}
+
+/* Closes the snapshot `word` if its process is dead. The check takes a system call, so only a few
+ * changes make it, and those that would retain a large value. */
+static bool close_if_abandoned(const dsm_space *space, uint64_t word,
+                               const dsm_replaced *replaced) {
+  const dsm_found *first = &replaced->found[0];
+  bool is_large = first->offset && first->header.value_bytes > DSM_PREIMAGE_COPY_BYTES_MAX;
+  if (!is_large && (replaced->gen + replaced->stripe + 1) % OWNER_CHECK_CHANGES) return false;
+  dsm_fence_acquire(); /* the owner was stored before the snapshot word */
+  uint32_t participant = (uint32_t)dsm_load_relaxed_u64(&dsm_space_snapshot(space)->owner) - 1;
+  dsm_os_process process;
+  if (participant >= DSM_PARTICIPANTS_MAX || dsm_space_living(space, participant, &process) ||
+      !dsm_cas_acq_rel_u64(&dsm_space_control(space)->snapshot, &word, 0))
+    return false;
+  DSM_CRASH_POINT("snapshot.abandoned");
+  dsm_preimage_release_runs(space);
+  return true;
+}
+
 void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replaced) {
   const dsm_space *space = call->space;
   dsm_snapshot_stripe_shm *record = dsm_space_snapshot_stripe(space, replaced->stripe);
@@ -115,6 +148,7 @@ void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replac
       word, dsm_space_locator(space, DSM_CONTROL_SEGMENT, &dsm_space_control(space)->snapshot),
       &ok);
   if (!ok) return; /* a corrupt word means no checkpoint; the checkpointer detects it */
+  if (close_if_abandoned(space, word, replaced)) return;
   uint64_t state = dsm_snapshot_word_read(space, &record->state, &ok);
   if (ok && state == (number << 1 | 1)) return;
   if (ok && state != number << 1) {
@@ -170,9 +204,12 @@ void dsm_preimage_reserve(dsm_call *call) {
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(space);
   uint64_t used = dsm_load_relaxed_u64(&snapshot->saved_bytes);
   uint64_t backed = dsm_load_acquire_u64(&snapshot->backed_bytes);
-  uint64_t wanted = (used / DSM_PREIMAGE_AHEAD_BYTES + 2) * DSM_PREIMAGE_AHEAD_BYTES;
+  uint64_t ahead = read_scope(space) >= DSM_SCOPE_ONE_REGION && used < DSM_PREIMAGE_AHEAD_BYTES
+                       ? REGION_AHEAD_BYTES
+                       : DSM_PREIMAGE_AHEAD_BYTES;
+  uint64_t wanted = (used / ahead + 2) * ahead;
   if (wanted > space->layout.saved_bytes) wanted = space->layout.saved_bytes;
-  if (backed >= wanted || used + DSM_PREIMAGE_AHEAD_BYTES / 2 <= backed) return;
+  if (backed >= wanted || used + ahead / 2 <= backed) return;
   if (dsm_backing_acquire(call, &space->control, space->layout.saved + backed, wanted - backed) !=
       DSM_OK)
     return;

@@ -5,9 +5,10 @@
  *      object but never omits one, and duplicates are harmless
  *   I  a writer that cannot save invalidates the checkpoint and continues. A checkpoint never makes
  *      a writer wait or fail
+ *   I  writers close the snapshot of a dead process, because a cluster without nodes has no other
+ *      process that would notice the death. dsm_snapshot_reap frees what they have saved until then
  *
- * All functions except dsm_snapshot_word and dsm_preimage_reserve need the stripe's lock. They may
- * be killed anywhere.
+ * The functions that take a stripe need its lock. All may be killed anywhere.
  */
 #ifndef DSM_STRIPE_PREIMAGE_H
 #define DSM_STRIPE_PREIMAGE_H
@@ -52,6 +53,11 @@ static inline uint64_t dsm_snapshot_word(const dsm_space *space) {
   return dsm_load_relaxed_u64(&dsm_space_control(space)->snapshot);
 }
 
+/* What the running checkpoint saves, as stored in `everything` of dsm_saving_shm. */
+#define DSM_SCOPE_SAVED_REGIONS 0u
+#define DSM_SCOPE_EVERYTHING 1u
+#define DSM_SCOPE_ONE_REGION 2u /* plus the region's number */
+
 /* Whether the running checkpoint saves the region's objects. It needs no lock. */
 bool dsm_snapshot_includes(const dsm_space *space, uint32_t region);
 
@@ -60,6 +66,8 @@ bool dsm_snapshot_includes(const dsm_space *space, uint32_t region);
 void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replaced);
 /* Backs memory for pre-images in advance. A failure is ignored here and recurs when saving. */
 void dsm_preimage_reserve(dsm_call *call);
+/* Lets the arenas reuse the runs that were pinned. Call it once the snapshot word is 0. */
+void dsm_preimage_release_runs(const dsm_space *space);
 
 /* A stripe's generation at the snapshot point and its latest saved object. Read it with the
  * stripe's lock held. */

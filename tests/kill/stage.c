@@ -52,6 +52,8 @@ static void touch_backed(const stage *self, dsm_call *call) {
                               layout->arena_intents + DSM_PAGE_BYTES,
                               layout->leftovers,
                               layout->recovery,
+                              layout->snapshot,
+                              layout->snapshot_stripes,
                               layout->region_counts};
   for (size_t i = 0; i < sizeof control / sizeof *control; i++)
     touch(&self->victim, 0, control[i], 1);

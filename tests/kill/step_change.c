@@ -85,12 +85,21 @@ static bool seen(const stage *self, uint64_t digest) {
   return false;
 }
 
+/* The victim still runs while a copy is verified, so its slot there must name another process. */
+static void mark_dead(const stage *self, const outside *copy, uint32_t pid) {
+  const dsm_space *space = &self->owner->space;
+  dsm_participant_shm *slots = (void *)(copy->segment[0].base + space->layout.participants);
+  for (uint32_t i = 0; i < dsm_space_slots(space); i++)
+    if (dsm_load_relaxed_u32(&slots[i].pid) == pid) dsm_store_relaxed_u64(&slots[i].start_ticks, 1);
+}
+
 /* Lays the state into the copy, as the victim's death would leave it. */
 static void lay_dead(const stage *self, const snapshot *bytes, const outside *copy,
                      uint32_t thread) {
   snapshot_lay(bytes, copy);
   outside_rename(copy);
   outside_reap(copy, thread, &self->owner->space.layout, self->owner->space.stripe_count);
+  if (self->change.kind == CHANGE_IN_SNAPSHOT) mark_dead(self, copy, thread);
 }
 
 static survivor_outcome verify_state(stage *self, const outside *copy, const char *phase,

@@ -152,6 +152,17 @@ static const char *retire(dsm_call *call, uint32_t dead) {
   return retired ? NULL : "the dead was not retired";
 }
 
+static const char *snapshot_is_gone(const world *now, dsm_call *call) {
+  const dsm_snapshot_shm *state = dsm_space_snapshot(call->space);
+  if (dsm_registry_retire_dead(call) != DSM_OK) return "the dead cannot be retired";
+  if (dsm_load_relaxed_u64(&dsm_space_control(call->space)->snapshot) ||
+      dsm_load_relaxed_u64(&state->owner) || dsm_load_relaxed_u64(&state->saved_bytes) ||
+      dsm_load_relaxed_u64(&state->backed_bytes))
+    return "the snapshot of the dead is still there";
+  dsm_status status = world_snapshot(now, call, NULL);
+  return status == DSM_OK ? NULL : status_text(call, status, "the next snapshot is wrong");
+}
+
 static const char *verify(dsm_call *call, const world *before, const change *change, uint32_t dead,
                           survivor_outcome *outcome) {
   world now;
@@ -159,6 +170,7 @@ static const char *verify(dsm_call *call, const world *before, const change *cha
   if (dead % 2) TRY(retire(call, dead)); /* before or after the repair by the next taker */
   TRY(take_and_compare(before, change, call, outcome, &now));
   if (dead % 2 == 0) TRY(retire(call, dead));
+  if (change->kind == CHANGE_IN_SNAPSHOT) TRY(snapshot_is_gone(&now, call));
   TRY(read_all(&now, call));
   TRY(length_is(&now, call));
   TRY(check_clean(call));

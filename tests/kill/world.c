@@ -4,6 +4,8 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "../../csrc/array/array_directory.h"
+#include "../../csrc/checkpoint/scan.h"
 #include "../../csrc/object/overwrite.h"
 #include "../../csrc/object/read.h"
 #include "../../csrc/stripe/table.h"
@@ -31,6 +33,8 @@ const scenario scenarios[] = {
     {"delete of pages", false, 2, 64, 9000, CHANGE_DELETE, 2, 0, PAGES, ABSENT, NO_EVENT},
     {"add", false, 2, 64, 8, CHANGE_ADD, 2, 8, NARROW, NARROW, NO_EVENT},
     {"add to an absent key", false, 2, 64, 0, CHANGE_ADD, 2, 8, ABSENT, NARROW, NO_EVENT},
+    {"overwrite in a snapshot", false, 3, 64, 0, CHANGE_IN_SNAPSHOT, 1, 64, NARROW, NARROW,
+     NO_EVENT},
 };
 const unsigned scenario_count = sizeof scenarios / sizeof *scenarios;
 
@@ -87,6 +91,53 @@ static dsm_status put_in_batch(const world *self, dsm_call *call, const change *
                                                                                 : DSM_RETRY;
 }
 
+static bool matches_record(const world *self, uint32_t index, const dsm_record *record,
+                           const uint8_t *key, const uint8_t *value) {
+  uint8_t wanted[WORLD_VALUE_BYTES_MAX];
+  const item *it = &self->items[index];
+  if (!it->present || memcmp(key, self->keys[index], record->key_bytes) != 0) return false;
+  world_value(index, it, wanted);
+  return record->value_bytes == it->length && memcmp(value, wanted, it->length) == 0;
+}
+
+/* Whether the frames hold the present keys with their values, each once. */
+static bool matches_frames(const world *self, const dsm_frames *frames) {
+  bool found[WORLD_KEYS_MAX] = {0};
+  for (uint64_t offset = 0; offset < frames->used;) {
+    const dsm_frame *frame = (const void *)(frames->bytes + offset);
+    const uint8_t *key, *value;
+    dsm_record record;
+    for (uint64_t at = 0; dsm_record_next((const void *)(frame + 1), frame->bytes, true, &at,
+                                          &record, &key, &value);) {
+      uint32_t index = 0;
+      while (index < self->key_count && !matches_record(self, index, &record, key, value)) index++;
+      if (index == self->key_count || found[index]) return false;
+      found[index] = true;
+    }
+    offset += dsm_frame_bytes_padded(frame->bytes);
+  }
+  for (uint32_t i = 0; i < self->key_count; i++)
+    if (found[i] != self->items[i].present) return false;
+  return true;
+}
+
+dsm_status world_snapshot(const world *self, dsm_call *call, const change *meanwhile) {
+  static _Alignas(DSM_FRAME_ALIGN) uint8_t buffer[2 * DSM_CHECKPOINT_SCAN_BUFFER_MIN];
+  static dsm_checkpoint_scan scan;
+  dsm_frames frames = {.bytes = buffer, .capacity = sizeof buffer, .file = 1};
+  uint64_t number, gens[call->space->stripe_count];
+  bool done = false;
+  DSM_TRY(dsm_snapshot_begin_region(call, (uint16_t)self->region, &number));
+  DSM_TRY(dsm_snapshot_open(call, number, dsm_array_directory_sum(call->space)));
+  dsm_checkpoint_scan_init_region(call->space, &scan, number, (uint16_t)self->region, NULL, gens);
+  if (meanwhile) DSM_TRY(put(self, call, meanwhile->target, &meanwhile->after));
+  DSM_TRY(dsm_checkpoint_scan_fill(call, &scan, &frames, &done));
+  bool is_valid = done && !dsm_snapshot_invalid(call->space, number);
+  dsm_checkpoint_scan_drop(call->space, &scan);
+  dsm_snapshot_end(call, done);
+  return is_valid && matches_frames(self, &frames) ? DSM_OK : DSM_CORRUPT;
+}
+
 dsm_status world_change(const world *self, dsm_call *call, const change *change) {
   dsm_key key = world_key(self, call->space, change->target);
   dsm_condition condition = {self->replicas, DSM_ANY_VERSION};
@@ -95,6 +146,7 @@ dsm_status world_change(const world *self, dsm_call *call, const change *change)
       before = self->items[change->target].present ? self->items[change->target].tag : 0;
   if (change->kind == CHANGE_PUT) return put(self, call, change->target, &change->after);
   if (change->kind == CHANGE_BATCH) return put_in_batch(self, call, change);
+  if (change->kind == CHANGE_IN_SNAPSHOT) return world_snapshot(self, call, change);
   if (change->kind == CHANGE_DELETE) return dsm_delete(call, &key, condition, &version);
   return dsm_add(call, &key, change->after.tag - before, self->replicas, &result, &version);
 }

@@ -26,7 +26,13 @@ typedef struct world {
   item items[WORLD_KEYS_MAX];
 } world;
 
-typedef enum change_kind { CHANGE_PUT, CHANGE_DELETE, CHANGE_ADD, CHANGE_BATCH } change_kind;
+typedef enum change_kind {
+  CHANGE_PUT,
+  CHANGE_DELETE,
+  CHANGE_ADD,
+  CHANGE_BATCH,
+  CHANGE_IN_SNAPSHOT, /* a put between the start of a region's snapshot and its scan */
+} change_kind;
 
 /* One change of key `target`, from items[target] to `after`. */
 typedef struct change {
@@ -82,6 +88,10 @@ dsm_status world_change(const world *self, dsm_call *call, const change *change)
  * among `candidates`; -1 if it is none of them. */
 dsm_status world_read(const world *self, dsm_call *call, uint32_t index, const item *candidates,
                       unsigned candidate_count, int *which);
+
+/* Takes a snapshot of the region, and makes the put `meanwhile`, unless it is NULL. Returns
+ * DSM_CORRUPT if the snapshot differs from `items`. */
+dsm_status world_snapshot(const world *self, dsm_call *call, const change *meanwhile);
 
 survey world_survey(const world *self, dsm_call *call, uint32_t target);
 /* Whether the change between two surveys is the one that the scenario names. */

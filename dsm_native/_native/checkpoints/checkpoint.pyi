@@ -1,5 +1,5 @@
 from collections.abc import Iterable
-from typing import Self
+from typing import Any, Self
 
 from typing_extensions import Buffer, disjoint_base
 
@@ -60,3 +60,5 @@ class Cut:
     @property
     def totals(self) -> tuple[int, int, int]: ...
     def end(self) -> None: ...
+
+def take_snapshot(handle: Handle, name: str, region: int, prefix: object) -> dict[Any, Any]: ...

@@ -2,6 +2,7 @@
 #
 # All work per object runs in C without the GIL. Python handles only complete buffers.
 from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.pythread cimport PyThread_get_thread_ident
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_unref,
     dsm_cluster_forked, dsm_cluster_ref, dsm_space, dsm_status, uint32_t, uint64_t,
@@ -11,7 +12,7 @@ from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Call, TimedCall
 from libc.stdlib cimport calloc, free
 from libcpp cimport bool as cbool
-from posix.unistd cimport pread
+from posix.unistd cimport getpid, pread
 
 from dsm_native._native import steady_time as time
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
@@ -78,6 +79,7 @@ cdef extern from "checkpoint/scan.h" nogil:
 
 
 BUSY_PAUSE_S = 0.005
+cdef set holders = set()  # the threads of this process that have a `Cut`, with their clusters
 
 cdef enum:
     PAUSE_MS = 20  # the first limit for the pause of counters and queues; each retry doubles it
@@ -157,10 +159,12 @@ cdef class Cut:
     cdef uint64_t[::1] counts
     cdef readonly uint64_t number
     cdef bint taken, done
+    cdef str subject  # for messages
+    cdef object holder  # its entry in `holders`
 
     def __cinit__(self, Handle handle):
         handle_ready(handle)
-        self.handle = handle
+        self.handle, self.subject = handle, "checkpoint"
         self.cluster = handle.cluster
         dsm_cluster_ref(self.cluster)
         self.scan = <dsm_checkpoint_scan *>calloc(1, sizeof(dsm_checkpoint_scan))
@@ -175,6 +179,15 @@ cdef class Cut:
         free(self.scan)
         free(self.gens)
 
+    cdef object identify_thread(self):
+        return self.cluster.space.config.cluster_id, getpid(), PyThread_get_thread_ident()
+
+    cdef int note_taken(self) except -1:
+        self.taken = True
+        self.holder = self.identify_thread()
+        holders.add(self.holder)
+        return 0
+
     def begin(self, timeout=None):
         """Claim the right to take a checkpoint. Waits while another one is in progress."""
         cdef TimedCall timed_call = TimedCall(self.handle, timeout)
@@ -185,15 +198,15 @@ cdef class Cut:
             with nogil:
                 status = dsm_snapshot_begin(call, &self.number)
             try:
-                if timed_call.done(status, "checkpoint"):
-                    self.taken = True
+                if timed_call.done(status, self.subject):
+                    self.note_taken()
                     return
             except LockTimeoutError:
                 if call.fault.stripe >= 0:
                     raise
                 raise LockTimeoutError(
                     f"cannot start a checkpoint of cluster {self.handle.name!r}: pid "
-                    f"{call.fault.process.pid} is taking a checkpoint and did not "
+                    f"{call.fault.process.pid} is taking a checkpoint or a snapshot and did not "
                     f"finish within {timed_call.limit:.3g} s; retry later or with a "
                     "longer timeout") from None
             time.sleep(BUSY_PAUSE_S)
@@ -205,7 +218,7 @@ cdef class Cut:
         while True:
             with nogil:
                 status = dsm_snapshot_restart(&timed_call.raw, &self.number)
-            if timed_call.done(status, "checkpoint"):
+            if timed_call.done(status, self.subject):
                 return
 
     def include_everything(self, Image image not None, History history not None,
@@ -260,7 +273,7 @@ cdef class Cut:
                                                     pause_ms + self.image.estimate_ms())
             if status == DSM_RETRY:
                 return False
-            if timed_call.done(status, "checkpoint"):
+            if timed_call.done(status, self.subject):
                 break
             if self.image is not None:
                 self.restart()
@@ -285,7 +298,7 @@ cdef class Cut:
             with nogil:
                 dsm_preimage_reserve(&timed_call.raw)
                 status = dsm_checkpoint_scan_fill(&timed_call.raw, self.scan, &buffer.frames, &done)
-            if timed_call.done(status, "checkpoint"):
+            if timed_call.done(status, self.subject):
                 break
         self.check()
         self.done = done
@@ -300,9 +313,9 @@ cdef class Cut:
         """Raise StoreFullError if a value that a writer replaced could not be preserved."""
         if dsm_snapshot_invalid(&self.cluster.space, self.number):
             raise StoreFullError(
-                f"checkpoint of cluster {self.handle.name!r} failed: /dev/shm or the reserved "
-                "segment has no space for the values that writers replaced meanwhile. The "
-                "cluster is unchanged; add memory, or take checkpoints when fewer writes occur"
+                f"{self.subject} of cluster {self.handle.name!r} failed: /dev/shm or the "
+                "reserved segment has no space for the values that writers replaced meanwhile. The "
+                "cluster is unchanged; add memory, or try again when fewer writes occur"
             )
 
     @property
@@ -331,9 +344,13 @@ cdef class Cut:
         if not self.taken:
             return
         self.taken = False
+        holders.discard(self.holder)
         if dsm_cluster_forked(self.cluster):
             return  # the checkpoint continues in the parent process
         call = dsm_call_make(&self.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
             dsm_checkpoint_scan_drop(&self.cluster.space, self.scan)
             dsm_snapshot_end(&call, self.done)
+
+
+include "region_snapshot.pxi"
