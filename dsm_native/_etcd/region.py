@@ -46,6 +46,7 @@ from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.regions.mapping_arguments import plain_amount
 from dsm_native._native.regions.pending_writes import complete_pending, watch_reads
 from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._store.regions.applying import compute_value
 from dsm_native._store.regions.counters import add_to_counter, fits_counter
 from dsm_native._store.regions.region import Key, Value
 from dsm_native._store.regions.transaction import RETRIES, Result, pause, transact
@@ -388,6 +389,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
 
         Raises:
             KeyNotFoundError: If the key is absent and there is no `default`.
+            UsageError: If the function returns None for a mutable value. Nothing is changed.
             LockTimeoutError: If other writers kept changing the key until the timeout.
             OutcomeUnknownError: If etcd did not report the outcome before the timeout.
         """
@@ -398,7 +400,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
             if found is None and default is _MISSING:
                 raise KeyNotFoundError(key)
             started_at = time.monotonic()
-            result = function(default if found is None else self._decode_value(found))
+            value = default if found is None else self._decode_value(found)
+            result = compute_value(function, key, value)
             deadline += time.monotonic() - started_at
             version = 0 if found is None else int(found["mod_revision"])
             put = {

@@ -24,6 +24,7 @@ from dsm_native._etcd.keyspace import (
     versions_of,
 )
 from dsm_native._native.parsing import Duration
+from dsm_native._native.regions.transaction import ReadValues
 from dsm_native._store.regions.transaction import TransactionBlock, TransactionSteps
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -50,6 +51,7 @@ class _State:
         self.snapshot: dict[str, tuple[int, bytes | None]] = {}
         self.written: dict[str, bytes | None] = {}  # None means deleted
         self.versions: dict[tuple[str, Any], int] = {}
+        self.read_values = ReadValues()
 
     @property
     def reads(self) -> dict[tuple[str, Any], int]:
@@ -168,7 +170,14 @@ class EtcdView(TransactionSteps):
     def get(self, key: Any, default: Any = None) -> Any:
         """Return the key's value within the transaction, or `default` if it is absent."""
         data = self._core.read(self._register_key(key))
-        return default if data is None else decode_value(data, self._region.allow_pickle)
+        if data is None:
+            return default
+        value = decode_value(data, self._region.allow_pickle)
+        self._watch(key, value)
+        return value
+
+    def _watch(self, key: Any, value: Any) -> None:
+        self._core.read_values.watch(self._register_key(key), self._region.name, key, value)
 
     def __contains__(self, key: object) -> bool:
         return self._core.read(self._register_key(key)) is not None
@@ -176,9 +185,9 @@ class EtcdView(TransactionSteps):
     def put(self, key: Any, value: Any) -> None:
         """Store a value when the transaction commits."""
         self._core.ready()
-        self._core.written[self._register_key(key)] = encode_value(
-            key, value, self._region.allow_pickle
-        )
+        etcd_key = self._register_key(key)
+        self._core.written[etcd_key] = encode_value(key, value, self._region.allow_pickle)
+        self._core.read_values.note_write(etcd_key, value)
 
     def delete(self, key: Any) -> None:
         """Remove a key when the transaction commits.
@@ -190,6 +199,7 @@ class EtcdView(TransactionSteps):
         if self._core.read(etcd_key) is None:
             raise KeyNotFoundError(key)
         self._core.written[etcd_key] = None
+        self._core.read_values.note_write(etcd_key, None)
 
 
 class EtcdTransaction(TransactionBlock, EtcdView):

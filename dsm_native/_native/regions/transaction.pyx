@@ -37,6 +37,7 @@ from dsm_native.exceptions import (
 
 include "../durations.pxi"
 include "../write_check.pxi"
+include "read_values.pxi"
 
 cdef enum:
     FEW_READS = 256  # revalidated one by one; further reads are revalidated by stripe
@@ -114,6 +115,7 @@ cdef class TransactionCore:
     cdef readonly str state  # "open", "committed", "discarded", "aborted"
     cdef readonly object error
     cdef double limit
+    cdef ReadValues read_values  # None until a mutable value is read
 
     def __cinit__(self, Handle handle, timeout=None):
         handle_ready(handle)
@@ -154,10 +156,13 @@ cdef class TransactionCore:
         text = "no object" if found == 0 else f"version {found}"
         was = "no object" if expected == 0 else f"version {expected}"
         self.state = "aborted"
+        advice = ""
+        if self.stripes:
+            advice = ". To read this many keys at one instant, use region.snapshot()"
         self.error = TransactionAbortedError(
             f"transaction aborted: {access.key!r} of region {access.region.name!r} was "
             f"changed after it was read (read {was}, found {text}). Nothing was changed; run "
-            "it again, or use transact()",
+            f"it again, or use transact(){advice}",
             key=access.key, region=access.region.name, expected=expected, version=found)
         raise self.error
 
@@ -294,6 +299,18 @@ cdef class TransactionCore:
         self.note_read(access)
         return result
 
+    cdef int watch(self, Access access, object value) except -1:
+        if not is_plain(value):
+            if self.read_values is None:
+                self.read_values = ReadValues.__new__(ReadValues)
+            self.read_values.watch(access, access.region.name, access.key, value)
+        return 0
+
+    cdef inline int note_write(self, Access access, object value) except -1:
+        if self.read_values is not None:
+            self.read_values.note_write(access, value)
+        return 0
+
     # ---- commit and discard ---------------------------------------------------------------------
 
     def discard(self):
@@ -306,6 +323,7 @@ cdef class TransactionCore:
             self.touched = []
             self.seen = []
             self.stripes = {}
+            self.read_values = None
 
     cdef dsm_status commit_with_retries(self, dsm_call *call, dsm_access **raw, uint32_t count,
                                         dsm_access **culprit) except *:
@@ -353,6 +371,12 @@ cdef class TransactionCore:
         if self.state == "aborted":
             raise self.error
         cdef bint is_read_only = self.ready()
+        if self.read_values is not None:
+            values, self.read_values = self.read_values, None
+            if (change := values.find_change()) is not None:
+                self.state, self.error = "discarded", change
+                raise change
+            is_read_only = self.ready()  # a comparison may have run the program's code
         total = <uint32_t>len(self.touched)
         raw = <dsm_access **>PyMem_Malloc((total + 1) * sizeof(void *))
         if raw == NULL:
@@ -456,10 +480,22 @@ cdef class TransactionView:
         # The value that the transaction sees, or MISSING.
         cdef Access access = self.access_of(key)
         if access.raw.kind == DSM_ACCESS_READ:
-            return self.core.read_access(access, True)
-        if access.raw.kind == DSM_ACCESS_PUT:
-            return access.written()
-        return MISSING
+            value = self.core.read_access(access, True)
+        elif access.raw.kind == DSM_ACCESS_PUT:
+            value = access.written()
+        else:
+            return MISSING
+        if value is not MISSING:
+            self.core.watch(access, value)
+        return value
+
+    cdef int write(self, object key, object value) except -1:
+        cdef Access access = self.access_of(key, True)
+        access.encode(value, self.allow_pickle)
+        return self.core.note_write(access, value)
+
+    def _watch(self, key, value):
+        self.core.watch(self.access_of(key), value)
 
     @property
     def _core(self):
@@ -500,10 +536,10 @@ cdef class TransactionView:
             key: The key to write.
             value: The value, which is encoded now.
         """
-        self.access_of(key, True).encode(value, self.allow_pickle)
+        self.write(key, value)
 
     def __setitem__(self, key, value):
-        self.access_of(key, True).encode(value, self.allow_pickle)
+        self.write(key, value)
 
     def delete(self, key):
         """Remove a key when the transaction commits.
@@ -519,6 +555,7 @@ cdef class TransactionView:
             raise KeyNotFoundError(key)
         access.buffer = access.value = None
         access.raw.kind = DSM_ACCESS_DELETE
+        self.core.note_write(access, None)
 
     def __delitem__(self, key):
         self.delete(key)

@@ -29,6 +29,7 @@ from dsm_native._store.cache.loading import Request, obtain, obtain_async
 from dsm_native._store.cache.settings import SizeLimit
 from dsm_native._store.cache.storage import NO_VALUE, beside, from_function, from_function_async
 from dsm_native._store.cache.writes import conflict, drop, forget, join, until_unchanged
+from dsm_native._store.regions.applying import compute_value
 from dsm_native._store.regions.region import (
     _MISSING,
     Key,
@@ -531,6 +532,7 @@ class Cache(CacheBase, Region[Key, Value]):
 
         Raises:
             KeyNotFoundError: If the key has no value and no default is given.
+            UsageError: If the function returns None for a mutable value. Nothing is changed.
         """
         check_level(consistency)
         if timeout is not None:
@@ -539,7 +541,7 @@ class Cache(CacheBase, Region[Key, Value]):
             value, version, times = self._current(key)
             if times is None and default is _MISSING:
                 raise KeyNotFoundError(key)
-            result = function(default if times is None else value)
+            result = compute_value(function, key, default if times is None else value)
             if times is not None and times[1] <= self._now():
                 if not self._storage.loads:
                     continue
@@ -694,7 +696,10 @@ class Cache(CacheBase, Region[Key, Value]):
         Args:
             *keys: The keys to drop. Missing ones are ignored.
         """
-        write_each(keys, partial(forget, self))
+        write_each(keys, self._invalidate_key)
+
+    def _invalidate_key(self, key: Key) -> None:
+        forget(self, key)
 
     def clear(self, *, prefix: Prefix | None = None) -> None:
         """Invalidate every key that is present throughout the call.
@@ -705,7 +710,7 @@ class Cache(CacheBase, Region[Key, Value]):
         Raises:
             UsageError: If `prefix` has another type. Nothing is invalidated.
         """
-        write_each(self._stored_keys(prefix), partial(forget, self))
+        write_each(self._stored_keys(prefix), self._invalidate_key)
         self._prune_copies()
 
     @contextlib.contextmanager

@@ -20,6 +20,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration
 from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.regions.transaction import ReadValues
 from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.waiting import version_of
 from dsm_native._store.regions.hidden import hidden_region
@@ -60,6 +61,7 @@ class TwoPhaseCommit:
         self.state = "open"
         self.error: TransactionAbortedError | None = None
         self.versions: dict[tuple[str, Any], int] = {}
+        self.read_values = ReadValues()
 
     @property
     def reads(self) -> dict[tuple[str, Any], int]:
@@ -216,7 +218,14 @@ class ConsensusView(TransactionSteps):
         if write == name:
             return default
         value = self._target._decode_write(write) if write else self._read(name, key)
-        return default if value is _MISSING else value
+        if value is _MISSING:
+            return default
+        self._watch(key, value)
+        return value
+
+    def _watch(self, key: Any, value: Any) -> None:
+        name = self._target._encode_write(key, None, True)
+        self._core.read_values.watch((self._target.name, name), self._target.name, key, value)
 
     def put(self, key: Any, value: Any) -> None:
         """Store a value when the transaction commits.
@@ -228,6 +237,7 @@ class ConsensusView(TransactionSteps):
         self._core.ready()
         name = self._target._encode_write(key, None, True)
         self._writes[name] = key, self._target._encode_write(key, value)
+        self._core.read_values.note_write((self._target.name, name), value)
 
     def delete(self, key: Any) -> None:
         """Delete a key when the transaction commits.
@@ -244,6 +254,7 @@ class ConsensusView(TransactionSteps):
     def _discard(self, key: Any) -> None:
         name = self._target._encode_write(key, None, True)
         self._writes[name] = key, name
+        self._core.read_values.note_write((self._target.name, name), None)
 
 
 class ConsensusTransaction(TransactionBlock, ConsensusView):

@@ -33,6 +33,7 @@ from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.values.codec import snapshot_value
 from dsm_native._native.waiting import NO_WAIT, busy_lines
 from dsm_native._store.attached import reattach_region
+from dsm_native._store.regions.applying import compute_value
 from dsm_native._store.regions.transaction import RETRIES, Result, Transaction, pause, transact
 from dsm_native.exceptions import (
     CorruptError,
@@ -40,6 +41,7 @@ from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
     ReplicaBehindError,
+    UsageError,
     VersionConflictError,
 )
 
@@ -570,6 +572,26 @@ class Region(MutableMapping[Key, Value]):
         """
         return _Values(self) if consistency is None else self._at_level(consistency).values()
 
+    def snapshot(self, prefix: Prefix | None = None) -> dict[Key, Value]:
+        """Return a private copy of a strong region as it was at one instant during the call.
+
+        The copy has all or none of the writes of each transaction. Writers continue meanwhile, and
+        cannot make the call start again. It waits for a running checkpoint or another snapshot.
+
+        Args:
+            prefix: Copy only the keys that `keys` selects for this prefix.
+
+        Raises:
+            UsageError: If the region is replicated, is a cache or is stored in etcd.
+            StoreFullError: If writers had no space to save the values that they replaced.
+            LockTimeoutError: If a stopped process blocks the call for `lock_timeout`.
+            NoReplicasAvailableError: If a value, or a key that may belong to the region, is lost.
+        """
+        raise UsageError(
+            f"cannot take a snapshot of {self!r}: only a strong region in shared memory, without "
+            "ttl and max_bytes, has snapshots; use items(), or a transaction if it has those"
+        )
+
     def pop(
         self, key: Key, default: Any = _MISSING, *, consistency: str | None = None
     ) -> Value | Any:
@@ -728,6 +750,7 @@ class Region(MutableMapping[Key, Value]):
 
         Raises:
             KeyNotFoundError: If the key is absent and no default is given.
+            UsageError: If the function returns None for a mutable value. Nothing is changed.
         """
         for attempt in itertools.count():
             try:
@@ -736,7 +759,7 @@ class Region(MutableMapping[Key, Value]):
                 if default is _MISSING:
                     raise
                 value, version = default, 0
-            result = function(value)
+            result = compute_value(function, key, value)
             try:
                 return result, self.put(
                     key, result, if_version=version, timeout=timeout, consistency=consistency
@@ -850,6 +873,12 @@ class DirectRegion(RegionCore, Region):
     __slots__ = ()
 
     __reduce__ = Region.__reduce__  # the native type refuses to be pickled
+
+    def snapshot(self, prefix: Prefix | None = None) -> dict[Any, Any]:
+        """Return a private copy of the region at one instant. See `Region.snapshot`."""
+        from dsm_native._native.checkpoints.checkpoint import take_snapshot  # rarely needed
+
+        return take_snapshot(self._handle, self.name, self._index, prefix)
 
 
 adopt_native_methods(DirectRegion, "get", "put", "add", "delete", "view", "lock")

@@ -31,6 +31,7 @@ RETRIES = 100
 _FIRST_PAUSE_S = 20e-6
 _LONGEST_PAUSE_S = 10e-3
 _REQUIRED = object()
+_SNAPSHOT_ADVICE = "to read many keys at one instant, use region.snapshot(), which never conflicts"
 
 
 class TransactionSteps:
@@ -41,6 +42,7 @@ class TransactionSteps:
     get: Callable[..., Any]
     put: Callable[[Any, Any], None]
     delete: Callable[[Any], None]
+    _watch: Callable[[Any, Any], None]  # has the commit check that a value stays unchanged
 
     def add(self, key: Any, delta: Count = 1) -> int:
         """Add to a counter. An absent key counts as 0.
@@ -96,6 +98,7 @@ class TransactionSteps:
         if value is not _REQUIRED:
             return value
         self.put(key, default)
+        self._watch(key, default)
         return default
 
     def update(self, other: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> None:
@@ -164,6 +167,8 @@ class TransactionEnd:
 
         Raises:
             TransactionAbortedError: If a key that was read has changed. Run the transaction again.
+            UsageError: If a list, dict or set that was read has been changed in place, but was
+                neither stored nor deleted.
             LockTimeoutError: If a stripe of a strong region stayed locked for `timeout`. The
                 message names the holder.
             StoreFullError: If there is not enough shared memory.
@@ -183,6 +188,15 @@ class TransactionEnd:
 
 class TransactionBlock(TransactionEnd):
     """The context manager of transactions whose core is written in Python."""
+
+    def commit(self) -> None:
+        """Apply all writes atomically. See `Transaction.commit`."""
+        core = self._core
+        core.ready()
+        if (change := core.read_values.find_change()) is not None:
+            core.state, core.error = "discarded", change
+            raise change
+        core.commit()
 
     def discard(self) -> None:
         """End the transaction without writing anything. Calling this again does nothing."""
@@ -206,7 +220,8 @@ class TransactionRegion(TransactionView, TransactionSteps):
     """A transaction's view of one region, with item access, `get`, `put`, `delete` and more.
 
     Reads see the transaction's own writes. A written value is encoded at once, so modifying it
-    later has no effect. The view has no length and cannot be iterated.
+    later has no effect. Each read returns a private copy. If that is changed and not stored, the
+    commit raises. The view has no length and cannot be iterated.
     """
 
     __slots__ = ()
@@ -297,6 +312,8 @@ def transact(
                 raise
             if attempt == retries or time_left(deadline) == 0:
                 error.add_note(f"attempts made: {attempt + 1}")
+                if isinstance(transaction, Transaction):
+                    error.add_note(_SNAPSHOT_ADVICE)
                 raise
         pause(attempt)
     raise AssertionError("unreachable")

@@ -81,7 +81,7 @@ def test_values_are_serialized_when_they_are_written(region):
         tx["array"], tx["names"] = array, names
         array[0] = 1
         names.append("b")
-        tx["names"].append("c")
+        assert tx["names"] is not tx["names"]
         assert tx["array"][0] == 0
         assert tx["names"] == ["a"]
     assert region["array"][0] == 0
@@ -291,7 +291,9 @@ def test_transact_gives_up(region):
 
     with pytest.raises(dsm.TransactionAbortedError) as caught:
         region.transact(never, retries=3)
-    assert caught.value.__notes__ == ["attempts made: 4"]
+    attempts, advice = caught.value.__notes__
+    assert attempts == "attempts made: 4"
+    assert "region.snapshot()" in advice
     assert region["n"] == 40
     start = time.monotonic()
     with pytest.raises(dsm.TransactionAbortedError):
