@@ -1,8 +1,9 @@
 """Kill a function before each of its engine calls in turn.
 
-A single call is atomic even if its process is killed, but the program is responsible for the state
-between calls. `every_kill` tests those states. It kills one child with SIGKILL before the first
-call, the next child before the second call, and so on until a child finishes.
+A call on one key is atomic even if its process is killed, but the program is responsible for the
+state between calls, and between the keys of a call on many. `every_kill` tests those states. It
+kills one child with SIGKILL at the first such point, the next child at the second, and so on until
+a child finishes.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ import sys
 import traceback
 import warnings
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
+from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native.exceptions import UsageError
 from dsm_native.testing.invariants import InvariantError
 
@@ -37,6 +39,7 @@ _OPERATORS = {
     "__aexit__",
     "__next__",
 }
+_STEPS = {"_invalidate_key": "invalidate"}  # private methods for one key of many, and their labels
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE: methods cannot be replaced
 _ARGUMENTS_TEXT_MAX = 60  # characters of a call's arguments
 
@@ -49,9 +52,9 @@ def every_kill(
 ) -> int:
     """Kill a function before each of its engine calls in turn, and check an invariant.
 
-    Only calls from the function's own process count. Nested calls count too, so `update` is several
-    calls. A method that was bound earlier (`put = region.put`) does not count. This call blocks
-    until all runs have finished.
+    Only calls from the function's own process count. In a call on many keys, such as `update`,
+    `put_many` or `clear`, each key counts as a call. A method that was bound earlier
+    (`put = region.put`) does not count. This call blocks until all runs have finished.
 
     Args:
         function: The function to test, which may be `async`. It runs in a forked child and must
@@ -126,27 +129,56 @@ def _in_child(function: Callable[[], object], step: int, pipe: int) -> None:
         os._exit(status)
 
 
-def _count_calls(last: int, pipe: int) -> None:
-    """Arrange for this process to be killed before public method call number `last`."""
-    count, pid = 0, os.getpid()
+class _KillPoints:
+    """Counts the points that this process passes, and kills it at point number `last`."""
 
-    def counted(method: Any, label: str) -> Any:
+    def __init__(self, last: int, pipe: int) -> None:
+        self._last, self._pipe, self._pid = last, pipe, os.getpid()
+        self._count = 0
+
+    def _pass_point(self, describe: Callable[[], str]) -> None:
+        self._count += 1
+        if self._count == self._last and os.getpid() == self._pid:
+            os.write(self._pipe, f"{describe()}{_line()}".encode())
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def count_calls(self, method: Any, label: str) -> Any:
+        """Wrap a method so that each call starts with a point."""
+
         @functools.wraps(method)
         def call(*arguments: Any, **named: Any) -> Any:
-            nonlocal count
-            count += 1
-            if count == last and os.getpid() == pid:
-                os.write(
-                    pipe, f"{label}{_format_arguments(arguments[1:], named)}{_line()}".encode()
-                )
-                os.kill(os.getpid(), signal.SIGKILL)
+            self._pass_point(lambda: label + _format_arguments(arguments[1:], named))
             return method(*arguments, **named)
 
         return call
 
+    def count_items(self, method: Any, label: str) -> Any:
+        """Wrap `put_many` so that a point separates its items."""
+
+        @functools.wraps(method)
+        def call(region: Any, items: Any, *arguments: Any, **named: Any) -> Any:
+            return method(region, self._separate(items, label), *arguments, **named)
+
+        return call
+
+    def _separate(self, items: Any, label: str) -> Iterator[Any]:
+        # `put_many` does not read ahead of a generator, because that may reuse its value.
+        count = None
+        for key, value in iterate_pairs(items):
+            if count == self._count:  # otherwise the previous item has passed a point of its own
+                self._pass_point(functools.partial("{}(), before key {!r}".format, label, key))
+            count = self._count
+            yield key, value
+
+
+def _count_calls(last: int, pipe: int) -> None:
+    """Arrange for this process to be killed before public method call number `last`."""
+    points = _KillPoints(last, pipe)
     for kind, name, methods in [(*entry, _methods(entry[0])) for entry in _classes()]:
-        for label, method in methods:
-            setattr(kind, label, counted(method, f"{name}.{label}"))
+        for member, method in methods:
+            label = f"{name}.{_STEPS.get(member, member)}"
+            call = points.count_items(method, label) if member == "put_many" else method
+            setattr(kind, member, points.count_calls(call, label))
 
 
 def _classes() -> list[tuple[type, str]]:
@@ -178,7 +210,7 @@ def _methods(kind: type) -> list[tuple[str, Any]]:
     return [
         (name, method)
         for name, method in found
-        if (not name.startswith("_") or name in _OPERATORS)
+        if (not name.startswith("_") or name in _OPERATORS or name in _STEPS)
         and callable(method)
         and not isinstance(method, (type, staticmethod, classmethod))
     ]

@@ -87,3 +87,31 @@ def test_a_function_that_was_never_killed_does_not_pass(bank):
     add = bank.add
     with pytest.raises(UsageError, match="no call of the engine"):
         every_kill(lambda: add("alice"), lambda: True)
+
+
+@pytest.mark.parametrize(
+    "store",
+    [
+        lambda bank: bank.update(alice=90, bob=10),
+        lambda bank: bank.put_many({"alice": 90, "bob": 10}),
+        lambda bank: bank.put_many(items=[("alice", 90), ("bob", 10)], timeout=5),
+    ],
+)
+def test_call_on_many_keys_is_killed_between_them(bank, store):
+    with pytest.raises(InvariantError, match=r"put_many\(\), before key 'bob' at .*test_every"):
+        every_kill(lambda: store(bank), lambda: bank["alice"] + bank["bob"] == 100)
+
+
+@pytest.mark.parametrize("settings", [{}, {"consistency": "sequential"}, {"ttl": 600}])
+def test_every_part_of_an_update_and_of_a_clear_is_tried(shared, label, settings):
+    mapping, sizes = shared.region(label, **settings), []
+    items = dict.fromkeys(range(4), 0)
+
+    def record_size():
+        sizes.append(len(list(mapping.keys(consistency="strong"))))
+
+    every_kill(lambda: mapping.update(items), record_size, setup=mapping.clear)
+    assert set(sizes) == set(range(5))
+    sizes.clear()
+    every_kill(lambda: mapping.clear(), record_size, setup=lambda: mapping.update(items))
+    assert set(sizes) == set(range(5))
