@@ -48,6 +48,7 @@ from dsm_native._native.lifetime import rules
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store import attached
+from dsm_native._store.arrays.exports import stay_for_exports
 from dsm_native._store.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native._store.checkpoints.visits import attach_reader
 from dsm_native._store.health import unlinking
@@ -377,7 +378,10 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
             if self._filler is not None and is_owner:
                 self._filler.close()
             if not self._handle.forked:
-                self._drain_caches(stops=is_owner and not self._detached)
+                stops = is_owner and not self._detached
+                if not (stops or is_exit or self._is_visitor):
+                    stay_for_exports(self._handle)
+                self._drain_caches(stops=stops)
 
     def _leave(self, is_owner: bool) -> None:
         self._timer, stops = None, is_owner and not self._detached

@@ -24,6 +24,7 @@ from dsm_native._native.cluster.nodes import node_state, node_table
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.values.dtypes import dtype_of
 from dsm_native._store.arrays.blocks import Reading, Writing
+from dsm_native._store.arrays.exports import record_export
 from dsm_native._store.arrays.indexing import close_gaps, find_runs, split_index
 from dsm_native._store.arrays.operators import ArrayOperators
 from dsm_native._store.attached import reattach_array
@@ -104,8 +105,10 @@ class Array(ArrayOperators, ArrayCore):
     `np.asarray(array)`, `memoryview(array)` and DLPack return the writable shared memory without a
     copy. Such a view stays valid after `delete`, `resize` and `close`. Writes through it are
     visible to all processes at once and in no particular order. A kill does not undo them, and they
-    reach the backups with the next write block over these bytes. An `Array` can be pickled, and
-    attaches to the cluster when it is unpickled.
+    reach the backups with the next write block over these bytes. After `close`, a view keeps this
+    process a client of the cluster, unless it is the owner and so has stopped the cluster.
+
+    An `Array` can be pickled, and attaches to the cluster when it is unpickled.
     """
 
     _lends_blocks = False  # whether the program may have a writable view from `writing`
@@ -143,7 +146,9 @@ class Array(ArrayOperators, ArrayCore):
         mapping, elements = self._build()
         mapping.mark_raw()
         watch_named(elements, self.name)
-        return elements.view()
+        export = type(elements)(elements.shape, elements.dtype, mapping, 0, elements.strides)
+        record_export(self._handle, export, elements)
+        return export
 
     def _buffer_source(self) -> np.ndarray[Any, Any]:
         """Return the ndarray behind `memoryview(array)`; BufferError for unsupported dtypes."""
