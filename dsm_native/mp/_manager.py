@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from multiprocessing import managers, util
 from multiprocessing.context import BaseContext
 from multiprocessing.pool import Pool
-from typing import Any
+from typing import Any, NoReturn
 
 from dsm_native._base.lifetime.stale_segments import MP_PRIVATE, MP_STORE_FILE
 from dsm_native._base.per_process import PerProcess
@@ -29,7 +29,7 @@ from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._store.sync import locks
 from dsm_native._tasks.nodes.launch import lacks_interpreter
-from dsm_native.exceptions import ClosedError, SystemCallError
+from dsm_native.exceptions import ClosedError, SystemCallError, UsageError
 from dsm_native.mp._private_members import declare_absent
 
 # The method names are those of `multiprocessing`, and the base class has the docstrings.
@@ -143,6 +143,14 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
             raise managers.RemoteError(repr(error)) from error
         self._pools.add(pool)
         return pool
+
+    def _create(self, typeid: str, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """Refuse a registered type. Each method that `register` adds calls this first."""
+        raise UsageError(
+            f"cannot create a {typeid!r}: the manager of dsm_native.mp has no server process, so "
+            "it does not support register(); share the object as an actor with "
+            "dsm.open(name).actor(...), or use the standard library's manager"
+        )
 
     def shutdown(self) -> None:
         """Terminate the manager's pools, free its objects, and make every wait on them fail.

@@ -511,3 +511,14 @@ while len(handled) < 500:
 print(items.keys() == handled, len(items))
 """)
     assert (ended.stdout, ended.stderr) == ("True 500\n", "")
+
+
+def test_registered_type_is_refused_with_a_remedy():
+    class Registering(managers.SyncManager):
+        pass
+
+    Registering.register("Stack", list)
+    with mp.Manager() as manager, pytest.raises(dsm.UsageError, match=r"'Stack'.*register.*actor"):
+        Registering.Stack(
+            manager
+        )  # registering it with the standard class would affect other tests

@@ -17,7 +17,7 @@ import operator
 
 from dsm_native._native.regions.mapping_arguments import plain_amount
 from dsm_native._native.parsing import as_choice
-from dsm_native.exceptions import UsageError
+from dsm_native.exceptions import UsageError, ValueTypeError
 
 include "../write_check.pxi"
 
@@ -184,7 +184,6 @@ cdef class AtomicCore(SyncCore):
     cdef void *at(self, object index, bint writes) except NULL:
         cdef uint64_t flat = 0
         cdef object number
-        check_write(core_ready(self) and writes)
         if not isinstance(index, tuple):
             index = (index,)
         if len(index) != len(self.shape):
@@ -192,11 +191,22 @@ cdef class AtomicCore(SyncCore):
                 f"index {index} does not match the shape {self.shape} of atomic {self.name!r}"
             )
         for number, length in zip(index, self.shape):
+            if type(number) is not int:
+                number = self.parse_index(number)
             if not -length <= number < length:
                 raise IndexError(
                     f"index {index} is outside shape {self.shape} of atomic {self.name!r}")
             flat = flat * <uint64_t>length + <uint64_t>(number % length)
+        check_write(core_ready(self) and writes)  # after `__index__`, which may run any code
         return self.sync.heap + flat * (8 if self.wide else 4)
+
+    cdef object parse_index(self, object index):
+        try:
+            return operator.index(index)
+        except TypeError:
+            raise ValueTypeError(
+                f"cannot index atomic {self.name!r} with {index!r}: it is a "
+                f"{type(index).__qualname__}; pass an integer for each axis") from None
 
     cdef uint64_t bits_of(self, object value) except? 0:
         cdef double real

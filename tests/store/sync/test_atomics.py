@@ -159,3 +159,13 @@ def test_counter_reports_overflow(shared):
             counter.add(wrong)
     assert counter.reset() == -(1 << 63)
     assert counter.get() == 0
+
+
+def test_index_is_an_integer_of_any_type_and_no_fraction(shared, label):
+    counts = shared.atomic(label, "int64", (300, 256))
+    counts.fetch_add(1, (np.int8(-1), np.uint8(200)))
+    assert counts.load((299, 200)) == 1
+    for index in 7.5, 7.0, np.float32(7), "7", slice(7):
+        with pytest.raises(dsm.ValueTypeError, match="pass an integer"):
+            counts.fetch_add(1, (0, index))
+    assert counts.load((0, 7)) == 0
