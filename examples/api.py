@@ -18,7 +18,7 @@ from fastapi import FastAPI, HTTPException
 
 import dsm_native as dsm
 
-ALLOWED = 60  # requests of one client in a minute
+ALLOWED = 60  # requests of one client in each minute, so up to 120 around the end of one
 PORT = 8765
 
 app = FastAPI()
