@@ -44,6 +44,13 @@ def new_numbers(count: int) -> list[int]:
     return [*itertools.islice(_numbers.get(), count)] if count else []
 
 
+def _begin_trusted(region: DirectRegion, timeout: float | None) -> Transaction:
+    """Start a transaction that does not search for dropped changes, which would slow inserts."""
+    transaction = Transaction(region, timeout)
+    transaction._core.trusts_caller = True
+    return transaction
+
+
 def managed_region(handle: Handle) -> DirectRegion:
     """Open or create the region of the cluster's managed objects."""
     return DirectRegion(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
@@ -64,7 +71,7 @@ class Proxy:
 
     def _transact(self, change: Callable[[Transaction], Result]) -> Result:
         """Run `change` as one transaction, and repeat it after every conflict."""
-        return transact(self._region, change, 1 << 30, None)
+        return transact(self._region, change, 1 << 30, None, _begin_trusted)
 
     def __copy__(self) -> Any:
         rebuild, arguments = self.__reduce__()

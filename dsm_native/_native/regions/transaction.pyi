@@ -1,5 +1,5 @@
 from collections.abc import Hashable
-from typing import Any, Self
+from typing import Any, Self, final
 
 from typing_extensions import disjoint_base
 
@@ -15,7 +15,7 @@ class Access: ...
 @disjoint_base
 class StripeReads(list[Access]): ...
 
-@disjoint_base
+@final
 class ReadValues:
     def watch(self, slot: Hashable, region: str, key: Any, value: Any) -> None: ...
     def note_write(self, slot: Hashable, value: Any) -> None: ...
@@ -23,6 +23,7 @@ class ReadValues:
 
 @disjoint_base
 class TransactionCore:
+    trusts_caller: bool
     def __new__(cls, handle: Handle, timeout: Duration | None = None) -> Self: ...
     @property
     def handle(self) -> Handle: ...

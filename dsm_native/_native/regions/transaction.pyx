@@ -116,6 +116,7 @@ cdef class TransactionCore:
     cdef readonly object error
     cdef double limit
     cdef ReadValues read_values  # None until a mutable value is read
+    cdef public bint trusts_caller  # the package's own code stores all that it changes
 
     def __cinit__(self, Handle handle, timeout=None):
         handle_ready(handle)
@@ -300,7 +301,7 @@ cdef class TransactionCore:
         return result
 
     cdef int watch(self, Access access, object value) except -1:
-        if not is_plain(value):
+        if not (is_plain(value) or self.trusts_caller):
             if self.read_values is None:
                 self.read_values = ReadValues.__new__(ReadValues)
             self.read_values.watch(access, access.region.name, access.key, value)
