@@ -211,6 +211,14 @@ def test_the_readme_starts_with_the_commands():
     assert {"$ make demo", "$ make test", "$ pip install ."} <= set(first_screen)
 
 
+def test_the_readme_and_the_first_page_recommend_the_same_apis():
+    def list_choices(page):
+        table = PAGES[page].read_text().replace("](docs/", "](").split("| Job | Use")[1]
+        return [row.split("|")[1:3] for row in table.split("\n\n")[0].splitlines()[2:]]
+
+    assert list_choices("README.md") == list_choices("docs/index.md") != []
+
+
 def test_the_readme_links_every_guide():
     linked = set(re.findall(r"\]\((docs/[\w-]+\.md)[#)]", README.read_text()))
     unlinked = {path.stem for path in ROOT.glob("docs/*.md") if f"docs/{path.name}" not in linked}

@@ -24,7 +24,7 @@ SIDES = ("ours", "zmq")
 PR_SET_CHILD_SUBREAPER = 36
 PROGRAMS = {  # the label, the must and the aim
     "echo": ("16 threads in four processes call an actor with 32,000 small arrays", 1.7, 0.9),
-    "batched": ("The same calls of a small network, batched", 1.3, 0.9),
+    "batched": ("16 threads call a small network in a batched actor", 1.3, 0.9),
     "burst": ("A burst of 400,000 records of 32 bytes to three subscribers", 0.9, 0.5),
     "paced": ("2,000 records per second to three subscribers", None, 0.5),
 }

@@ -177,7 +177,12 @@ def format_calls(subjects: list[str], figures: dict) -> str:
 
 
 def format_range(programs: list[dict], cost: str, sides: str) -> str:
-    ratios = [program[cost][sides]["ratio"] for program in programs]
+    """Return the span of the programs' ratios. An undecided one counts with its whole range."""
+    ratios = [
+        figure[end]
+        for figure in (program[cost][sides] for program in programs)
+        for end in (("low", "high") if figure["low"] <= 1 <= figure["high"] else ("ratio",))
+    ]
     return " to ".join(dict.fromkeys(map(format_factor, (min(ratios), max(ratios)))))
 
 
@@ -204,10 +209,9 @@ def format_headline(figures: dict) -> str:
 
 
 def format_machine(figures: dict) -> str:
-    """Return the machine and its load, and whatever the run has not measured."""
+    """Return the machine, and whatever the run has not measured."""
     if not figures["parts"]:
         return NOT_MEASURED
-    noise = machine.quietness(figures["noise"]["before"], figures["noise"]["after"])
     notes = [f"Measured separately: {note}." for note in figures["again"]]
     for name in PUBLISHED_PARTS:
         if not (part := figures["parts"].get(name)):
@@ -222,7 +226,7 @@ def format_machine(figures: dict) -> str:
             for row in (*part["comparisons"], *part["programs"].values())
             if "missing" in row
         ]
-    return " ".join([f"Run: {machine.one_line(figures['machine'])}; {noise}.", *notes]) + "\n"
+    return " ".join([f"Run: {machine.one_line(figures['machine'])}.", *notes]) + "\n"
 
 
 def get_levels(figures: dict) -> dict[str, dict[str, float]]:
