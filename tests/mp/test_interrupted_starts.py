@@ -95,3 +95,29 @@ with mp.get_context("fork").ProcessPoolExecutor(1) as executor:
 def test_executor_works_after_an_interrupted_start(function):
     ended = run(INTERRUPTED_START, function)
     assert (ended.returncode, ended.stdout) == (0, "7 1\n"), ended.stderr
+
+
+REPEATED_IMPORT = """
+import os, signal
+import dsm_native.mp
+register = os.register_at_fork
+def interrupt(**handlers):  # at the end of the binding's import
+    if "_for_each" in repr(handlers):
+        os.register_at_fork = register
+        raise KeyboardInterrupt
+    register(**handlers)
+os.register_at_fork = interrupt
+try:
+    import dsm_native._native.cluster.handle
+except KeyboardInterrupt:
+    import dsm_native._native.cluster.handle
+    signal.alarm(40)
+    if os.fork() == 0:
+        os._exit(0)
+    print(os.wait()[1])
+"""
+
+
+def test_fork_works_after_the_import_of_a_binding_was_repeated():
+    ended = run(REPEATED_IMPORT)
+    assert (ended.returncode, ended.stdout) == (0, "0\n"), ended.stderr

@@ -11,7 +11,13 @@ cdef extern from "node/fork_pins.h":
     static void dsm__hand_over_pins(void) { dsm_fork_pins_finish_in_parent(&dsm__fork_list); }
     static void dsm__adopt_pins(void) { dsm_fork_pins_finish_in_child(&dsm__fork_list); }
 
-    #define dsm__register_pins(before) pthread_atfork(before, dsm__hand_over_pins, dsm__adopt_pins)
+    /* An import that Ctrl-C has ended runs again. A second handler would wait for the first. */
+    static int dsm__register_pins(void (*before)(void)) {
+      static int error = -1;
+      if (error) error = pthread_atfork(before, dsm__hand_over_pins, dsm__adopt_pins);
+      return error;
+    }
+
     #define dsm__copy_pins() dsm_fork_pins_prepare(&dsm__fork_list)
     #define dsm__protect_views(cluster) dsm_fork_list_add(&dsm__fork_list, cluster)
     #define dsm__take_pin_failure() dsm_exchange_acq_rel_u32(&dsm__fork_list.failed, 0)
