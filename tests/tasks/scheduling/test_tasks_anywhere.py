@@ -297,13 +297,20 @@ os.wait()
 
 def test_a_fork_waits_for_every_import_that_the_first_tasks_need(shared):
     script = f"""
-import sys, dsm_native as dsm
+import sys, threading, dsm_native as dsm
 from dsm_native._base.threads import importing
 cluster = dsm.attach({shared.name!r})
 guarded, unguarded = [], []
+def probe(name):  # as a fork in another thread does
+    if importing.acquire(blocking=False):
+        importing.release()
+        unguarded.append(name)
+    else:
+        guarded.append(name)
 class Recorder:
     def find_spec(name, path, target=None):
-        (guarded if importing._is_owned() else unguarded).append(name)
+        (thread := threading.Thread(target=probe, args=[name])).start()
+        thread.join()
 sys.meta_path.insert(0, Recorder)
 assert cluster.submit(abs, -1).result(60) == 1
 assert cluster.map(lambda size: len(bytes(size)), [1 << 20]) == [1 << 20]
