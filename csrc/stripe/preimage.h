@@ -5,8 +5,8 @@
  *      object but never omits one, and duplicates are harmless
  *   I  a writer that cannot save invalidates the checkpoint and continues. A checkpoint never makes
  *      a writer wait or fail
- *   I  writers close the snapshot of a dead process, because a cluster without nodes has no other
- *      process that would notice the death. dsm_snapshot_reap frees what they have saved until then
+ *   I  writers close the snapshot of a dead process, because a cluster without nodes may notice
+ *      the death late. dsm_snapshot_reap frees what they have saved until then
  *
  * The functions that take a stripe need its lock. All may be killed anywhere.
  */

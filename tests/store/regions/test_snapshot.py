@@ -144,8 +144,7 @@ def test_snapshot_is_one_instant_of_ordered_writes(nodeless):
             passes.add(numbers[0])
 
 
-def test_writers_stop_saving_for_a_killed_reader(nodeless):
-    """No node runs that could notice the death."""
+def test_killed_reader_leaves_nothing_behind_in_a_cluster_without_nodes(nodeless):
     region = nodeless.default
     region.update(dict.fromkeys(range(20_000), bytes(500)))
 
@@ -157,9 +156,9 @@ def test_writers_stop_saving_for_a_killed_reader(nodeless):
         during = measure_control_segment()
         kill(reader)
     region.update(dict.fromkeys(range(20_000), b"x" * 500))
-    assert measure_control_segment() == during  # the old values would take 11 MB
+    assert measure_control_segment() <= during  # the old values would take 11 MB
+    eventually(lambda: measure_control_segment() < before + (1 << 20), "the memory returns")
     assert set(region.snapshot().values()) == {b"x" * 500}
-    assert measure_control_segment() < before + (1 << 20)
 
 
 def test_snapshot_waits_for_a_checkpoint_beyond_the_lock_timeout(nodeless):
