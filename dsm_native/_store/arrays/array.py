@@ -146,7 +146,8 @@ class Array(ArrayOperators, ArrayCore):
         mapping, elements = self._build()
         mapping.mark_raw()
         watch_named(elements, self.name)
-        export = type(elements)(elements.shape, elements.dtype, mapping, 0, elements.strides)
+        memory: Any = mapping  # views of the export then have it as their base, and not `elements`
+        export = type(elements)(elements.shape, elements.dtype, memory, 0, elements.strides)
         record_export(self._handle, export, elements)
         return export
 

@@ -27,7 +27,8 @@ def _is_mutable(value: Any) -> bool:
         return False
     if isinstance(value, tuple):
         return any(map(_is_mutable, value))
-    if type(value).__hash__ in (None, object.__hash__):
+    hashing: object = type(value).__hash__
+    if hashing is None or hashing is object.__hash__:
         return True
     if getattr(getattr(value, "__dataclass_params__", None), "frozen", False):
         return any(_is_mutable(getattr(value, name, None)) for name in value.__dataclass_fields__)
