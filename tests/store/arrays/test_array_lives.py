@@ -281,6 +281,6 @@ def test_array_deleted_during_open_is_recreated(triplicated, monkeypatch):
     triplicated.array("brief", 4).fill(1)
     compare = opening._compare
     monkeypatch.setattr(
-        opening, "_compare", lambda array, *asked: array.delete() or compare(array, *asked)
+        opening, "_compare", lambda *arguments: arguments[1].delete() or compare(*arguments)
     )
     assert not triplicated.array("brief", 4).snapshot().any()
