@@ -56,19 +56,21 @@ class DeferredCluster(dsm.Cluster):
 
 
 def stop_waiting(cluster):
-    """Make a cluster plain. Return its supervisor, unless another call has taken it."""
-    supervisor = _waiting.pop(cluster, None)
+    """Make a cluster plain, and restore the standard library if no other cluster is deferred."""
+    _waiting.pop(cluster, None)
     cluster.__class__ = dsm.Cluster
     if not _waiting:
         _patches.close()
-    return supervisor
 
 
 def start_nodes(cluster):
-    """Start the nodes unless they run, and wait until they are ready."""
+    """Start the nodes unless they run. Every thread that calls this waits until they are ready."""
     with _lock:
-        if (supervisor := stop_waiting(cluster)) is not None:
-            cluster._start_nodes(supervisor)
+        if (supervisor := _waiting.pop(cluster, None)) is not None:
+            try:
+                cluster._start_nodes(supervisor)
+            finally:
+                stop_waiting(cluster)
 
 
 def start_all_before(function):
