@@ -5,7 +5,7 @@ it. In a path, `()` stands for an instance. The tests check that each name exist
 fallbacks. This module imports no optional package that the program has not imported itself.
 
 These patches need no private name: `os._exit`, the pickler and resource tracker of
-`multiprocessing` on a node, `os.environ` and `os.getcwd` there, and glibc's thresholds.
+`multiprocessing` on a node, and glibc's thresholds.
 
 Other files have these patches and settings, and docs/limits.md gives the consequences of all:
 
@@ -41,6 +41,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from importlib.machinery import ModuleSpec
 
 from dsm_native._native.lifetime import proc
 
@@ -448,6 +449,28 @@ def track_no_shared_memory(tracker: Any) -> None:
 def is_being_imported(spec: Any) -> bool:
     """Return whether the module with this `__spec__` is still running its top level."""
     return bool(getattr(spec, "_initializing", False))
+
+
+def call_around_import(spec: Any, callback: Callable[[Any, bool], None]) -> None:
+    """Call `callback(spec, is_start)` before and after the import system runs a module.
+
+    A wrapper of the loader would add a frame to tracebacks, and misplace a module's warnings.
+    """
+    if type(spec) is ModuleSpec:
+        spec._dsm_callback, spec.__class__ = callback, _WatchedSpec
+
+
+class _WatchedSpec(ModuleSpec):
+    """The class of a spec until its module has run."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        super().__setattr__(name, value)
+        if name == "_initializing":
+            callback = vars(self)["_dsm_callback"]
+            if not value:
+                del vars(self)["_dsm_callback"]
+                self.__class__ = ModuleSpec  # type: ignore[assignment]
+            callback(self, bool(value))
 
 
 def find_imported(name: str) -> Any:

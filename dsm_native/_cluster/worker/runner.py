@@ -15,6 +15,7 @@ from collections import ChainMap, deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.lifetime import ending
 from dsm_native._base.log import inform
 from dsm_native._base.threads import Thread, importing
@@ -31,7 +32,7 @@ from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._store.health.failures import DEATHS, MISSED, event_of
 from dsm_native._tasks.nodes import output, releases, stacks
-from dsm_native._tasks.nodes.import_inputs import add_import_variables, find_other_input
+from dsm_native._tasks.nodes.import_variables import add_import_variables
 from dsm_native._tasks.nodes.preparation import take_over
 from dsm_native._tasks.nodes.surroundings import Place, Surroundings, enter_place, read_place
 from dsm_native._tasks.scheduling import garbage, reuse
@@ -65,7 +66,8 @@ class TaskRunner:
 
     def __init__(self, handle: Handle, node: int, release: releases.Release, relay: Any) -> None:
         self.payloads = Payloads(handle)
-        self._release = release
+        self._release, self._tenancy = release, release.tenancy
+        self._retry_at = 0.0  # for the tasks that `admit` has not let start
         self._is_holding = False  # whether a stop waits for this node to release its objects
         self._decode = functools.lru_cache(DECODED_MAX)(self.payloads.decode)
         # By participant slot, with their encoded surroundings.
@@ -74,6 +76,7 @@ class TaskRunner:
         self._caretaker = Caretaker(handle)
         self._deputies: list[Deputies] = []  # the first one is used
         self.endpoint = WorkerEndpoint(handle, node, self, relay)
+        self._tenancy.show = self.endpoint.show_label
         self.subtasks = Subtasks(self.endpoint)
         self._served: Surroundings | None = None
         deputy_id = os.getpid() if relay else 0  # a deputy has the number of its node
@@ -106,7 +109,9 @@ class TaskRunner:
     def can_share(self, encoded: Encoded, key: int, depth: int) -> bool:
         """Return whether a task needs the directory and the variables that this process has."""
         with contextlib.suppress(DSMError):  # `serve` reports it
-            return self._find_place(self._read_surroundings(encoded), key, depth) == read_place()
+            surroundings = self._read_surroundings(encoded)
+            is_same = self._find_place(surroundings, key, depth) == read_place()
+            return is_same and not self._tenancy.find_mismatch(surroundings)
         return True
 
     def _find_mismatch(self, surroundings: Surroundings, any_installation: bool = False) -> str:
@@ -116,7 +121,7 @@ class TaskRunner:
                 "cannot run the task: a node cannot import the code of a bundled program; run the "
                 "program with Python"
             )
-        return self._release.admit(environment, surroundings.place, any_installation)
+        return self._release.admit(surroundings, any_installation)
 
     def admit(self, encoded: Encoded) -> bool:
         """Return whether to claim a task with other surroundings. `serve` reports any error."""
@@ -129,16 +134,23 @@ class TaskRunner:
             surroundings = self._read_surroundings(encoded)
             if in_main and self._release.must_wait(surroundings.environment):
                 return False
+            if in_main and self._waits_for_turn(surroundings):
+                return False
             if in_main and (cause := self._find_mismatch(surroundings)) and self._is_replaceable():
                 self._restart_for(surroundings, cause)
                 return False
         return True
 
+    def _waits_for_turn(self, surroundings: Surroundings) -> bool:
+        if self.subtasks.leaving:  # the next process serves it
+            return bool(self._tenancy.find_mismatch(surroundings))
+        return self._tenancy.must_wait(surroundings, lambda: self.endpoint.counts()[0])
+
     def _restart_for(self, surroundings: Surroundings, cause: str) -> None:
         cluster, node = self.endpoint.handle.name, self.endpoint.node
-        environment, place, *_ = surroundings
-        has_other_input = bool(find_other_input(environment.submitter.token, place))
-        releases.hand_over(cluster, node, environment, is_alone=has_other_input)
+        is_other_program = bool(self._tenancy.find_mismatch(surroundings))
+        releases.hand_over(cluster, node, surroundings.environment, is_alone=is_other_program)
+        self.endpoint.show_label(*surroundings.compute_label())
         self.subtasks.leaving = True
         for cache in list_write_back_caches():
             cache._leave_saving_to_others()
@@ -451,21 +463,34 @@ class TaskRunner:
     def work(self) -> None:
         """Run tasks until the cluster stops or this process is to be replaced."""
         step, wait, deferred = self.endpoint.step, self.endpoint.wait, self.endpoint.deferred
+        tenancy = self._tenancy
         while not (self.subtasks.leaving and self.subtasks.idle):
             try:
                 while not self.subtasks.leaving and step():
-                    pass
+                    if tenancy.is_loading:
+                        tenancy.start_turn()
+                    if deferred:  # a program that submits constantly must not starve them
+                        self._retry_deferred()
                 while self.subtasks.leaving and not self.subtasks.idle and step(True):
                     pass  # the remaining tasks may wait for these
-                if deferred and not self.subtasks.leaving and not self._release.reserved:
-                    self.endpoint.deferred_tasks.extend(deferred)
-                    deferred.clear()
-                elif not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
+                if self._retry_deferred():
+                    continue
+                if not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
                     self._suspend_caches()
                     garbage.collect_when_idle()
                     garbage.collect_overdue(self._forget_exited_senders)
             except KeyboardInterrupt:
                 pass  # it arrived after its task had finished
+
+    def _retry_deferred(self) -> bool:
+        """Queue the tasks again that `admit` has not let start. Return whether any were due."""
+        deferred, now = self.endpoint.deferred, time.monotonic()
+        if not deferred or self.subtasks.leaving or now < self._retry_at:
+            return False
+        self._retry_at = now + SLICE_S
+        self.endpoint.deferred_tasks.extend(deferred)
+        deferred.clear()
+        return True
 
     def stop_working(self) -> None:
         """From another thread, make `work` return. The wake-up can be missed, so repeat this."""

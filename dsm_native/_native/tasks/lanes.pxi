@@ -41,7 +41,7 @@ cdef class Lane:
     """The tasks of an executor with `max_workers`, of which at most `width` run at once."""
 
     cdef readonly object waiting
-    cdef Py_ssize_t width
+    cdef readonly Py_ssize_t width
     cdef list permits
 
     def __cinit__(self, Py_ssize_t width):

@@ -24,6 +24,9 @@ cdef extern from "mem/space.h" nogil:
         dsm_atomic_u32 changes
         dsm_atomic_u32 map_items
         dsm_atomic_u32 map_done
+        # A node runs no map, so its wakeup has its label in these words (nodes/tenancy.py).
+        dsm_atomic_u32 program "map_items"
+        dsm_atomic_u32 invocation "map_done"
     ctypedef struct dsm_bundle_shm:
         dsm_atomic_u64 progress
         dsm_atomic_u64 item_ns

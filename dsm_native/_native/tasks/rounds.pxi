@@ -5,6 +5,8 @@
 def feed_common(backlog, list channels, Wakeup wakeup, store_buffers=None):
     """Send one task of the common queue to each idle node, and then fill the windows.
 
+    It omits the nodes of other programs (scheduling/placement.py).
+
     Args:
         store_buffers: Called with a channel and a task whose buffers are deferred. Returns whether
             to try that channel again. Without it, nothing is sent unless no other queue is in use.
@@ -27,7 +29,7 @@ def feed_common(backlog, list channels, Wakeup wakeup, store_buffers=None):
             break
         limit = DSM_MAILBOX_SLOTS if step == 2 or step == 4 else 1
         for channel in channels:
-            if not channel.incarnation or (gone and channel.node in gone):
+            if not channel.incarnation or (gone and channel.node in gone) or channel.is_foreign():
                 continue
             if step == 0:
                 if channel.in_flight or not channel.idle():
@@ -79,7 +81,8 @@ def find_overloaded(list channels, set gone):
         has_surplus = has_surplus or channel.in_flight > 1 or len(channel.bundles) > 0
         if not channel.incarnation or (gone and channel.node in gone):
             continue
-        has_idle = has_idle or not (channel.in_flight or channel.is_on_same_task())
+        has_idle = has_idle or not (
+            channel.in_flight or channel.is_on_same_task() or channel.is_foreign())
         if fullest is None or channel.in_flight > fullest.in_flight:
             fullest = channel
     return fullest if has_surplus and has_idle else None

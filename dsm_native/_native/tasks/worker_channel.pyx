@@ -247,6 +247,7 @@ cdef class WorkerChannel(Mailbox):
     cdef int permits              # of all lanes
     cdef public bint has_own_node  # whether another node runs this process's subtasks at any time
     cdef public bint is_killable  # whether all tasks are, because this process is a deputy
+    cdef public uint32_t program, invocation  # this process's label, or 0 if any node suits it
     cdef readonly object notices  # (task, how its deputy exited or None if it was declined)
 
     def __init__(self, Handle handle, node):
@@ -305,6 +306,14 @@ cdef class WorkerChannel(Mailbox):
         """A hint that the node runs no task, or only tasks that wait for other tasks."""
         handle_ready(self.handle)
         return dsm_load_acquire_u32(&self.worker().running) == 0
+
+    cpdef bint is_foreign(self) except -1:
+        """A hint that the node serves another program, and would restart for this one."""
+        handle_ready(self.handle)
+        cdef uint32_t program = dsm_load_acquire_u32(&self.worker().wakeup.program)
+        if not program or not self.program or program == self.program:
+            return False
+        return dsm_load_acquire_u32(&self.worker().wakeup.invocation) != self.invocation
 
     cpdef bint is_on_same_task(self) except -1:
         """Whether the node still runs the task that it ran when tasks were last reclaimed."""
@@ -670,6 +679,22 @@ cdef class WorkerChannel(Mailbox):
         """Return whether the node has started the task."""
         return (task.slot >= 0 and not self.handle.closed and bool(
             dsm_attempt_has_started(self.attempt_of(task), task.serial)))
+
+    def count_waiting(self):
+        """Return the number of calls that were sent to the node and have not started."""
+        cdef Task task
+        cdef uint64_t word
+        cdef Py_ssize_t count = 0
+        handle_ready(self.handle)
+        for task in self.tasks:
+            if task is None or task.receiver is None:
+                continue
+            if not dsm_attempt_has_started(self.attempt_of(task), task.serial):
+                count += task.count
+            elif type(task) is Bundle and not (<Bundle>task).is_whole:
+                word = dsm_load_acquire_u64(self.progress_of(<Bundle>task))
+                count += end_of(word) - min(end_of(word), max(started_of(word), <uint32_t>1))
+        return count
 
     def disown(self, Task task, double grace_s):
         """Abandon a task that has started, so that it is never retried.

@@ -616,6 +616,9 @@ cdef class WorkerEndpoint(Mailbox):
         if dsm_load_relaxed_u32(&worker.doomed) == self.incarnation:
             await_kill()
         if surroundings is not self.served and self.relay is None:
+            if dsm_attempt_phase_of(dsm_attempt_read(
+                    self.attempt_of(message), message.record.serial)) != DSM_ATTEMPT_QUEUED:
+                return 0  # the node must not restart for a revoked task
             self.served = None  # if the claim fails, the previous sender must be admitted again
             if not self.slow.admit(surroundings):
                 self.deferred.append(packed(message, value, surroundings))
@@ -664,6 +667,12 @@ cdef class WorkerEndpoint(Mailbox):
             calls = dsm_wakeup_await_call(wakeup, calls, slices * DSM_LOCK_SLICE_MS * 1000)
             dsm_cluster_exit(cluster)
         self.answered = calls
+
+    def show_label(self, uint32_t program, uint32_t invocation):
+        """Publish to the senders which program this node serves. Zeros stand for any."""
+        if not self.handle.closed:
+            dsm_store_relaxed_u32(&self.worker().wakeup.invocation, invocation)
+            dsm_store_relaxed_u32(&self.worker().wakeup.program, program)
 
     def pause(self, bint paused):
         """Publish to the senders whether a task of this node is waiting for other tasks."""

@@ -66,6 +66,19 @@ def describe_invocation(
     return Invocation(directory, counted, [*map(os.path.basename, argv[:1]), *argv[1:]])
 
 
+def hash_program(program: str) -> int:
+    """Return 32 bits for a result of `identify_program`, which are never 0."""
+    return zlib.crc32(program.encode()) or 1
+
+
+def identify_program() -> str:
+    """Return a string that is equal in all processes of this program."""
+    ray = upstream.find_imported("ray")
+    if ray is not None and (raylet := os.environ.get("RAY_RAYLET_PID")):  # it executes its workers
+        return f"{raylet}:{ray.get_runtime_context().get_job_id()}"
+    return "{}:{}".format(*find_main_process())
+
+
 def find_main_process() -> tuple[int, int]:
     """Return the pid and start time of this program's main process, such as a server's master."""
     package = upstream.find_imported("multiprocessing.process")

@@ -20,6 +20,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._store import attached
 from dsm_native._tasks.nodes import output
+from dsm_native._tasks.nodes.invocation import identify_program
 from dsm_native._tasks.nodes.launch import (
     PACKAGE_PARENT,
     command,
@@ -40,6 +41,7 @@ class Submitter(NamedTuple):
     launch: bytes  # a pickle of the command, directory and environment that would start a node
     is_bundled: bool = False  # see `lacks_interpreter`
     reloads: tuple[tuple[str, int], ...] = ()  # see `Imports`
+    program: str = ""  # see `identify_program`; the launches of earlier releases lack it
 
 
 submitter: Submitter | None = None  # on a node, the one being served
@@ -64,7 +66,9 @@ def describe_submitter() -> Submitter:
     """Describe this process as it is now."""
     launch = pickle.dumps((command(), make_absolute(""), dict(os.environ)), 5)
     token = f"{os.getpid()}:{time.monotonic_ns()}:{output.describe_streams()}"
-    return Submitter(token, find_installation(), launch, lacks_interpreter())
+    return Submitter(
+        token, find_installation(), launch, lacks_interpreter(), (), identify_program()
+    )
 
 
 def _find_submitter() -> Submitter:

@@ -5,7 +5,7 @@ records the file of each module that it imports. Before it claims a submitter's 
 checks that those files are unchanged and that the submitter's `sys.path` leads to them. Each import
 is checked once per submitter and path, so consecutive tasks cost nothing. A process counts as a new
 submitter after it has reloaded a module (reloads.py). An earlier import of that module mismatches.
-So does one that has read a variable in which the submitter differs (import_inputs.py).
+So does a process that has served a program with other variables or arguments (tenancy.py).
 
 On a mismatch, the node writes a handover file and exits. The unclaimed task is queued again and
 loses no retry. The successor reads the file and executes the submitter's interpreter, with its
@@ -26,11 +26,12 @@ from typing import Any
 
 from dsm_native._base.lifetime.stale_segments import FOLDER, control_of, segment_of
 from dsm_native._native import steady_time as time
-from dsm_native._tasks.nodes import import_inputs
+from dsm_native._tasks.nodes.import_variables import watch_import
 from dsm_native._tasks.nodes.launch import find_installation, python_path
 from dsm_native._tasks.nodes.preparation import NodeEnvironment
 from dsm_native._tasks.nodes.process_tags import write_tag
-from dsm_native._tasks.nodes.surroundings import NODE_VARIABLES, Place
+from dsm_native._tasks.nodes.surroundings import NODE_VARIABLES, Surroundings
+from dsm_native._tasks.nodes.tenancy import Tenancy
 
 RESERVED_S = 1.0  # how long a successor waits for the submitter that it was started for
 SUBMITTERS_MAX = 1024  # a forgotten submitter is only checked again
@@ -104,7 +105,8 @@ class _Import:
 class _Recorder:
     """An import finder that records the results of the finders after it."""
 
-    def __init__(self) -> None:
+    def __init__(self, tenancy: Tenancy) -> None:
+        self._tenancy = tenancy
         self.imports = [_Import("dsm_native", sys.modules["dsm_native"].__file__ or "", False)]
         self.latest = {"dsm_native": self.imports[0]}
         self.importer = ""
@@ -119,9 +121,11 @@ class _Recorder:
                 continue
             spec = finder.find_spec(name, path, target)
             if spec is not None:
-                import_inputs.note_import(spec)
-                if spec.has_location and name.partition(".")[0] not in sys.stdlib_module_names:
+                package = name.partition(".")[0]
+                if spec.has_location and package not in sys.stdlib_module_names:
                     self._record(name, _file_of(spec))
+                    if package != "dsm_native":
+                        watch_import(spec)
                 return spec
         return None
 
@@ -132,16 +136,17 @@ class _Recorder:
             is_root = getattr(package, "__file__", None) is None
             self.latest[name] = _Import(name, file, is_root, self.importer)
             self.imports.append(self.latest[name])
+        self._tenancy.note_import(name, file)
 
 
 class Release:
     """The code that this node's process has loaded, and the submitters that it is right for."""
 
     def __init__(self) -> None:
-        self._recorder = _Recorder()
+        self.tenancy = Tenancy()
+        self._recorder = _Recorder(self.tenancy)
         position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
         sys.meta_path.insert(position, self._recorder)
-        import_inputs.watch_imports()
         self._installation = find_installation()
         self._checked: dict[_Client, int] = {}  # the number of imports that suit each
         self._current: _Client = ()
@@ -168,16 +173,22 @@ class Release:
             != (self._installation, self._reserved_path)
         )
 
-    def admit(self, environment: NodeEnvironment, place: Place, any_installation: bool) -> str:
+    def admit(self, surroundings: Surroundings, any_installation: bool) -> str:
         """Record that this submitter's tasks run next and return "", or return the mismatch.
 
         `any_installation` is for a node that cannot restart. Only the imported modules must then
         match.
         """
+        environment, tenancy = surroundings.environment, self.tenancy
+        is_reserved = environment.submitter.token == self._reserved_for and not self._reserved_path
+        cause = tenancy.find_mismatch(surroundings)
+        if not (cause := cause or self._admit_code(environment, any_installation)):
+            tenancy.admit(surroundings, is_reserved)
+        return cause
+
+    def _admit_code(self, environment: NodeEnvironment, any_installation: bool) -> str:
         submitter = environment.submitter
         token, count = submitter.token, len(self._recorder.imports)
-        if difference := import_inputs.find_other_input(token, place):
-            return difference
         if (client := (token, *environment.path)) == self._current:
             return ""
         if self._current:
@@ -191,7 +202,6 @@ class Release:
         if len(self._checked) >= SUBMITTERS_MAX:
             del self._checked[next(iter(self._checked))]
         self._checked[client], self._current, self._recorder.importer = count, client, token
-        import_inputs.serve_program(token)
         if token == self._reserved_for:
             self._reserved_for = ""
         return ""

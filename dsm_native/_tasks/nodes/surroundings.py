@@ -19,6 +19,7 @@ from dsm_native._base.workers.worker_defaults import Defaults, Description
 from dsm_native._native.tasks.worker_channel import ProcessState, SubmitterState
 from dsm_native._store import attached
 from dsm_native._tasks.nodes import preparation
+from dsm_native._tasks.nodes.invocation import describe_invocation, hash_program
 from dsm_native._tasks.nodes.lifetimes import RECOVER_FROM
 from dsm_native._tasks.nodes.preparation import NodeEnvironment, current_environment
 from dsm_native._tasks.nodes.reloads import find_autoreloading_shell
@@ -29,6 +30,7 @@ NODE_VARIABLES = (*THREADS, NUMBA, "OMP_PROC_BIND", import_guard.WITHIN, RECOVER
 _NODE_NAMES = frozenset(map(os.fsencode, NODE_VARIABLES))
 
 Variables = dict[bytes, bytes]
+switches = [0, 0]  # how often `enter_place` has started and finished setting variables
 
 
 class Place(NamedTuple):
@@ -45,6 +47,16 @@ class Surroundings(NamedTuple):
     place: Place
     spill: tuple[int, int, int, str] | None  # the address of the sender's SpillFile
     defaults: Description
+
+    @property
+    def program(self) -> str:
+        """The program for which the task runs."""
+        return self.environment.submitter.program or self.environment.submitter.token
+
+    def compute_label(self) -> tuple[int, int]:
+        """Return the checksums of the program and of its invocation, which a node can show."""
+        invocation = describe_invocation(*self.place, self.environment.arguments)
+        return hash_program(self.program), invocation.compute_checksum()
 
 
 def read_place() -> Place:
@@ -68,7 +80,11 @@ def enter_place(place: Place) -> bool:
     if current.directory != place.directory:
         _enter_directory(place.directory)
     if current.variables != place.variables:
-        _set_variables(current.variables, place.variables)
+        switches[0] += 1
+        try:
+            _set_variables(current.variables, place.variables)
+        finally:
+            switches[1] += 1
     return current != place
 
 
@@ -105,6 +121,7 @@ class Watch:
 
     Attributes:
         encoded: The surroundings of the next task.
+        label: Their checksums.
         newest: The highest number of a function so far.
         defaults: The seeds and the logging. The scheduler closes it.
         tokens: Those of the submitters that its tasks have had.
@@ -118,6 +135,7 @@ class Watch:
         self._encode, self._spill = encode, spill
         self._current: Surroundings | None = None
         self.encoded: tuple[bytes, int, Any] | None = None
+        self.label = 0, 0
         self.newest = 0
         self.defaults = Defaults()
         self.tokens: set[str] = set()
@@ -146,6 +164,7 @@ class Watch:
         current = Surroundings(current_environment(), read_place(), self._spill, defaults)
         if is_changed := current != self._current:
             self.encoded, self._current = self._encode(current), current
+            self.label = current.compute_label()
         self._shell = find_autoreloading_shell()
         self._cell = self._shell and self._shell.execution_count
         self._submitter = current.environment.submitter

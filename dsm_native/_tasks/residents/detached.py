@@ -285,7 +285,7 @@ class DetachedExecutor(futures.Executor):
         self._cluster, self._result_ttl, self._settings = cluster, result_ttl, settings
         self._encoded_settings: tuple[bytes, Part] | None = None
         self._launch: tuple[NodeEnvironment, str, Program, bytes] | None = None
-        self._variables: tuple[tuple[str, Place], tuple[str, bytes]] | None = None
+        self._variables: tuple[tuple[Any, ...], tuple[str, bytes]] | None = None
         self._ids = PerProcess(set[str])  # of the tasks that may be unfinished
         self._prune_at = _IDS_PRUNED_AT
         self._is_shut_down = False
@@ -399,9 +399,10 @@ class DetachedExecutor(futures.Executor):
         return results()
 
     def _encode_variables(self, program: str, place: Place) -> tuple[str, bytes]:
-        known = self._variables
-        if known is None or known[0] != (program, place):
-            known = self._variables = (program, place), encode_variables(program, place.variables)
+        assert self._launch is not None
+        known, inputs = self._variables, (program, place.variables, self._launch[0])
+        if known is None or known[0] != inputs:
+            known = self._variables = inputs, encode_variables(*inputs)
         return known[1]
 
     def _encode_settings(self) -> tuple[bytes, Part]:

@@ -37,16 +37,27 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.values import stored_names
 from dsm_native._native.waiting import version_of
 from dsm_native._store.regions.hidden import cached_region
-from dsm_native._tasks.nodes.preparation import take_over
+from dsm_native._tasks.nodes.preparation import NodeEnvironment, take_over
 from dsm_native._tasks.nodes.stopping import drop_root
-from dsm_native._tasks.nodes.surroundings import Place, encode_place, enter_place, read_place
+from dsm_native._tasks.nodes.surroundings import (
+    Place,
+    Variables,
+    encode_place,
+    enter_place,
+    read_place,
+)
 from dsm_native._tasks.residents import registry
 from dsm_native._tasks.residents.detached_run import OnNode, Runner, finish_and_log, load_call
 from dsm_native._tasks.residents.finished import FinishedTasks, tag_of
 from dsm_native._tasks.residents.futures import FAILURE, RESULT, encode_failure
 from dsm_native._tasks.residents.keeper_records import inboxes
 from dsm_native._tasks.residents.ledger import Call, open_ledger
-from dsm_native._tasks.residents.programs import list_variables, read_program, read_variables
+from dsm_native._tasks.residents.programs import (
+    list_variables,
+    read_program,
+    read_variables,
+    take_caller,
+)
 from dsm_native._tasks.residents.storage import swap, use_headroom
 from dsm_native._tasks.scheduling.future import TaskFuture
 from dsm_native._tasks.scheduling.submitter import Submitter
@@ -80,6 +91,8 @@ class Keeper:
         self._finished = FinishedTasks(self._handle)
         self._launch_version, self._scanned_at = 0, 0.0
         self._launch_place, self._program_directory = read_place(), b""
+        self._launch_environment: NodeEnvironment | None = None
+        self._environment: NodeEnvironment | None = None  # that of the latest call
         self._variables: dict[str, str] = {}  # the key of each submitted task's
         self._submitters: dict[bytes, Submitter] = {}  # by the digest of their settings
         self._unsubmitted: dict[str, None] = {}
@@ -195,20 +208,24 @@ class Keeper:
         if version_of(launches, self._program) != self._launch_version:
             data, self._launch_version = launches.get_versioned(self._program)
             launch, program = stored_names.loads(data), read_program(self._handle, self._program)
-            take_over(launch.environment)  # nodes check its code, and print to it
+            self._launch_environment = launch.environment
             variables = launch.variables | {"PYTHONPATH": launch.environment.variable}
             self._launch_place = encode_place(launch.directory, variables)
             self._program_directory = os.fsencode(program.directory) if program else b""
-        enter_place(self._find_place(call))
+        assert self._launch_environment is not None
+        own = read_variables(self._handle, call.variables)
+        if (environment := take_caller(own or {}, self._launch_environment)) != self._environment:
+            take_over(environment)  # nodes check its code, and print to it
+            self._environment = environment
+        enter_place(self._find_place(call, own))
         self._variables[task_id] = call.variables
         gates = [self._find_gate(other) for other in call.inputs]
         submitter = self._find_submitter(call)
         submitter.depth = int(call.is_nested)
         return submitter.submit(Runner(call.name), (OnNode(load_call, task_id), *gates), {})
 
-    def _find_place(self, call: Call) -> Place:
+    def _find_place(self, call: Call, variables: Variables | None) -> Place:
         """A resumed task has the launch's variables. A deploy may have removed its directory."""
-        variables = read_variables(self._handle, call.variables)
         if variables is not None and call.directory is not None:
             return Place(call.directory, variables)
         directory = call.directory or self._program_directory

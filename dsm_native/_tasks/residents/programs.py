@@ -37,6 +37,7 @@ from dsm_native._tasks.shipping.script import Script, served
 
 PROGRAMS = OWN_REGIONS + "detached programs"  # a program's digest -> the pickled tuple of a Program
 COMMAND = "command:"  # in PROGRAMS, before a digest -> the checksum of the submitter's arguments
+_CALLER = b"=caller"  # among a call's variables: the main process and arguments of its submitter
 # The standard library and installed packages, of any interpreter.
 _INSTALLED = re.compile(r"/(site|dist)-packages(/|$)|/lib\w*/python3[.\d]+t?(\.zip$|/|$)")
 
@@ -77,9 +78,13 @@ def publish_launch(handle: Handle, digest: str, program: Program, launch: bytes)
         launches.put(digest, launch)
 
 
-def encode_variables(digest: str, variables: Variables) -> tuple[str, bytes]:
+def encode_variables(
+    digest: str, variables: Variables, environment: NodeEnvironment
+) -> tuple[str, bytes]:
     """Return the key and the value in LAUNCHES for the variables of a program's call."""
-    data = marshal.dumps(variables, 2)  # later formats depend on reference counts
+    caller = marshal.dumps((environment.submitter.program, environment.arguments), 2)
+    # Later formats depend on reference counts.
+    data = marshal.dumps({**variables, _CALLER: caller}, 2)
     return f"{digest}:{hashlib.blake2b(data, digest_size=16).hexdigest()}", data
 
 
@@ -87,6 +92,15 @@ def read_variables(handle: Handle, key: str) -> Variables | None:
     """Return the variables of a call, or None if it has outlived them."""
     data = cached_region(handle, LAUNCHES).get(key)
     return None if data is None else marshal.loads(data)
+
+
+def take_caller(variables: Variables, launch: NodeEnvironment) -> NodeEnvironment:
+    """Remove the entry of a call's submitter from its variables, and apply it to the launch's."""
+    if _CALLER not in variables:
+        return launch
+    program, arguments = marshal.loads(variables.pop(_CALLER))
+    submitter = launch.submitter._replace(program=program)
+    return launch._replace(arguments=arguments, submitter=submitter)
 
 
 def list_variables(handle: Handle, digest: str) -> list[str]:

@@ -73,12 +73,22 @@ class Backlog:
             if lane is not None:
                 self.lanes[lane] = None
 
-    def advance_lanes(self, serving: list[WorkerChannel], others: bool) -> None:
-        """Bind the tasks that their lanes admit to nodes. See `Lane.advance`."""
+    def advance_lanes(
+        self, serving: list[WorkerChannel], others: bool, own: list[WorkerChannel] | None = None
+    ) -> None:
+        """Bind the tasks that their lanes admit to nodes. See `Lane.advance`.
+
+        A lane uses only the nodes of `own` if those are enough.
+        """
         for lane in list(self.lanes):
-            if not lane.advance(serving, self.bound, others):
+            nodes = serving
+            if own is not None:
+                nodes = [one for one in own if one.incarnation]
+                if len(own) < lane.width:
+                    nodes += [one for one in serving if one not in own]
+            if not lane.advance(nodes, self.bound, others):
                 self.lanes.pop(lane, None)
-                if lane.advance(serving, self.bound, others):  # another thread has added a task
+                if lane.advance(nodes, self.bound, others):  # another thread has added a task
                     self.lanes[lane] = None
 
     def put_back(self, task: Task) -> None:

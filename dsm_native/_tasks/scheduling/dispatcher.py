@@ -22,6 +22,7 @@ from dsm_native._native.tasks.worker_channel import (
     find_overloaded,
 )
 from dsm_native._tasks.scheduling.backlog import Backlog
+from dsm_native._tasks.scheduling.placement import Placement
 from dsm_native._tasks.scheduling.task_payloads import STORED_BYTES_MAX, store_deferred
 from dsm_native.exceptions import DSMError
 
@@ -48,6 +49,14 @@ class Dispatcher:
         self._channels, self._backlog, self._wakeup, self._own = channels, backlog, wakeup, own
         self._stored, self._is_deputy = stored, is_deputy
         self._epoch = 0  # of the node table at the last update
+        self._placement = Placement(channels, backlog)
+        self._label = 0, 0
+
+    def set_label(self, label: tuple[int, int]) -> None:
+        """Prefer the nodes that suit this label. A node's subtasks go to any idle node."""
+        self._label = label if self._own < 0 else (0, 0)
+        for channel in self._channels:
+            channel.program, channel.invocation = self._label
 
     def follow(self, handle: Handle) -> None:
         """Update the channels after any process has added or removed nodes."""
@@ -64,6 +73,7 @@ class Dispatcher:
         for channel in self._channels:
             channel.has_own_node = has_own_node and channel.node != self._own
             channel.is_killable = self._is_deputy
+            channel.program, channel.invocation = self._label
             if table.get(channel.node, ("",))[0] == "up":
                 gone.discard(channel.node)
             elif channel.node not in gone:
@@ -94,8 +104,10 @@ class Dispatcher:
             return
         bound = self._backlog.bound
         serving = self._serving()
+        own, foreign = self._placement.split_nodes()
         if self._backlog.lanes:
-            self._backlog.advance_lanes(serving, self._own >= 0 or self._wakeup.others())
+            others = self._own >= 0 or self._wakeup.others()
+            self._backlog.advance_lanes(serving, others, own if foreign else None)
         if self._backlog.has_nested:
             self._feed_nested(serving)
         for channel in serving:
@@ -106,6 +118,33 @@ class Dispatcher:
                         break
         if self._backlog.common:
             feed_common(self._backlog, self._channels, self._wakeup, self._store_within_limit)
+            if not own:
+                self._offer_one_each(foreign)
+
+    def _offer_one_each(self, channels: list[WorkerChannel]) -> None:
+        for channel in channels:
+            while (task := channel.offer(self._backlog.common, 1)) and _store_buffers(task):
+                pass
+
+    def spread(self) -> bool:
+        """Move tasks between own and foreign nodes. Return whether any node is foreign."""
+        own, foreign = self._placement.split_nodes()
+        if not foreign:
+            return False
+        count = self._placement.count_overdue(own)
+        if any(one.incarnation and one.idle() and not one.in_flight for one in own):
+            self._requeue(foreign, LARGE_WINDOW)
+        elif due := [one for one in foreign if one.incarnation and not one.in_flight][:count]:
+            if self._backlog.lanes:
+                self._backlog.advance_lanes(self._serving(), True)
+            for channel in own:
+                if (missing := len(due) - len(self._backlog.common)) > 0:
+                    channel.reclaim(missing, self._backlog.common)
+                if not self._backlog.common and channel.bundles:
+                    channel.share(due)
+            self._offer_one_each(due)
+            self.feed()
+        return True
 
     def _store_within_limit(self, channel: WorkerChannel, task: Task) -> bool:
         """Store a task's deferred buffers if the byte limit allows. Return False to retry later."""
@@ -152,6 +191,7 @@ class Dispatcher:
         """Requeue part of a running bundle for an idle node. Return whether there was one."""
         others = self._own >= 0 or self._wakeup.others()
         idle = [one for one in serving if not one.in_flight and (not others or one.idle())]
+        idle = [one for one in idle if not one.is_foreign()]
         return bool(idle) and any(busy.share(idle) for busy in self._channels if busy.bundles)
 
     def relieve(self) -> None:
@@ -162,8 +202,10 @@ class Dispatcher:
         """
         if not any(channel.in_flight for channel in self._channels):
             return
-        if any(channel.idle() and not channel.in_flight for channel in self._serving()):
+        if free := [one for one in self._serving() if one.idle() and not one.in_flight]:
             blocked = [channel for channel in self._channels if not channel.idle()]
+            if all(one.is_foreign() for one in free):  # see `spread`
+                blocked = [channel for channel in blocked if channel.is_foreign()]
         elif self._own >= 0:
             blocked = [channel for channel in self._channels if channel.node != self._own]
         else:

@@ -377,6 +377,7 @@ class Scheduler:
         watch = self.watch
         renew(self.name, function.number > watch.newest)
         if watch.is_due(function.number) and watch.update(function.number):
+            self._dispatcher.set_label(watch.label)
             resume_if_held(self._handle)  # as at the first submission
 
     # ---- waiting -------------------------------------------------------------------------------
@@ -441,7 +442,8 @@ class Scheduler:
         others = self._subtasks is not None or self._wakeup.others()
         if others:
             self._dispatcher.relieve()
-        busy = others and any(channel.in_flight for channel in self.channels)
+        has_foreign = checks_nodes and self._dispatcher.spread()
+        busy = (others or has_foreign) and any(channel.in_flight for channel in self.channels)
         poll_often = busy or not checks_nodes or self._open_pending
         poll_often = poll_often or self.processes.waits_for_one()
         poll_often = poll_often or any(one.is_polled or one.bundles for one in self.channels)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import site
 import subprocess
 import sys
 import venv
@@ -21,7 +20,7 @@ from parts import prices
 def report():
     return prices.PRICE
 def describe():
-    return os.environ["RELEASE"], os.getcwd(), sys.prefix
+    return os.path.realpath(os.path.dirname(__file__)), sys.prefix
 def save(key, value):
     dsm.current()[key] = prices.PRICE
 def write():
@@ -36,7 +35,7 @@ def report_end_of_saving():
 """
 WORKER = """
 import os, sys, dsm_native as dsm
-sys.path.insert(0, sys.argv[2])
+sys.path.insert(0, input())  # another argument or variable would restart the node by itself
 import shop
 cluster = dsm.attach(sys.argv[1])
 for line in sys.stdin:
@@ -56,7 +55,9 @@ def install(folder, price):
 def create_venv(folder):
     venv.create(folder, symlinks=True)
     packages = next(folder.glob("lib/*/site-packages"))
-    (packages / "ours.pth").write_text("\n".join(site.getsitepackages()))
+    (packages / "ours.pth").write_text(
+        "\n".join(one for one in sys.path if one.endswith("-packages"))
+    )
     return folder / "bin/python"
 
 
@@ -64,10 +65,11 @@ def create_venv(folder):
 def worker(name, folder, python=sys.executable):
     """Start a process of the application, and yield a function that runs a task from it."""
     with subprocess.Popen(
-        [python, "-B", "-c", WORKER, name, folder],
-        env=environment(RELEASE=folder.name, PYTHONDONTWRITEBYTECODE="1"),
-        cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+        [python, "-B", "-c", WORKER, name],
+        env=environment(PYTHONDONTWRITEBYTECODE="1"),
+        cwd=folder.parent, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     ) as process:  # fmt: skip
+        print(folder, file=process.stdin)
 
         def run(function):
             print(function, file=process.stdin, flush=True)
@@ -90,7 +92,7 @@ def test_each_release_runs_its_own_code(name, tmp_path):
         current.symlink_to(second)
         new = workers.enter_context(worker(name, current))
         assert new("shop.report") == "22"
-        assert new("shop.describe") == repr(("current", str(second), sys.prefix))
+        assert new("shop.describe") == repr((str(second), sys.prefix))
         assert old("shop.report") == "1"  # side by side
 
         install(first, 333)  # only a helper module changes
@@ -98,7 +100,7 @@ def test_each_release_runs_its_own_code(name, tmp_path):
             assert edited("shop.report") == "333"
 
         with worker(name, first, create_venv(tmp_path / "venv")) as moved:
-            assert moved("shop.describe") == repr(("1", str(first), str(tmp_path / "venv")))
+            assert moved("shop.describe") == repr((str(first), str(tmp_path / "venv")))
         assert not [event for event in cluster.failures() if event.node is not None]
 
 
