@@ -49,9 +49,9 @@ from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.nodes.status import ExitWatch, identify_process
 from dsm_native._tasks.residents import actor_records, messages, registry
 from dsm_native._tasks.residents.actor_admission import Admission
-from dsm_native._tasks.residents.actor_records import NAMED, PROGRESS
+from dsm_native._tasks.residents.actor_records import NAMED
 from dsm_native._tasks.residents.futures import CANCELLED, ERROR, ResidentFuture
-from dsm_native._tasks.residents.registry import Resident
+from dsm_native._tasks.residents.registry import PROGRESS, Resident
 from dsm_native._tasks.residents.shared_parts import SharedParts, split_body
 from dsm_native._tasks.residents.storage import discard, use_headroom
 from dsm_native._tasks.scheduling.callbacks import Calls

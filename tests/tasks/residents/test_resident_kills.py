@@ -74,7 +74,7 @@ def leftovers(handle):
         if kind == "queue" and state and state[0] and name.startswith(actor_records.QUEUE)
     ]
     # This process is still a caller.
-    return found + list(cached_region(handle, actor_records.PROGRESS))[1:]
+    return found + list(cached_region(handle, registry.PROGRESS))[1:]
 
 
 @pytest.mark.long
