@@ -23,7 +23,7 @@
 #define DSM_CONTROL_MAGIC 0x4C5254434D534400ull  /* "\0DSMCTRL" */
 #define DSM_NODE_MAGIC 0x45444F4E4D534400ull     /* "\0DSMNODE" */
 #define DSM_CREATING_MAGIC 0x454B414D4D534400ull /* "\0DSMMAKE": any segment under construction */
-#define DSM_LAYOUT_VERSION 15u
+#define DSM_LAYOUT_VERSION 16u
 #define DSM_BIN_COUNT 112u  /* free-run size bins: four per power of two of pages */
 #define DSM_INLINE_SLOTS 6u /* slots that fit in the first cache line of a stripe copy */
 #define DSM_FIT_COUNT 10u   /* lists of slabs, by their longest free run (stripe/slab_geometry.h) */

@@ -72,7 +72,8 @@ dsm_status dsm_sync_reap(dsm_call *call, const dsm_sync *sync, uint32_t particip
 dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t incarnation,
                              bool killed);
 /* Records a normal exit in the records that treat a kill differently: barriers, and semaphores
- * without a bound. The participant keeps its locks and the permits of bounded semaphores. */
+ * without a bound. The participant keeps its locks, and the permits of bounded semaphores and of
+ * `with` blocks. */
 void dsm_sync_announce_exit(dsm_call *call);
 /* A waiter calls this after an idle time slice. It reaps any dead holder of this record, so waits
  * end even without a service thread. With many processes, successive calls check different ones. */

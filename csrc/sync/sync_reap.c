@@ -65,9 +65,8 @@ void dsm_sync_announce_exit(dsm_call *call) {
   for (uint32_t index = 0; index < count; index++) {
     dsm_sync sync;
     if (dsm_sync_at(call, index, &sync) != DSM_OK) continue;
-    if (sync.kind == DSM_SYNC_BARRIER ||
-        (sync.kind == DSM_SYNC_SEMAPHORE && !sync.settings[DSM_SYNC_SEMAPHORE_BOUNDED]))
-      dsm_sync_reap(call, &sync, self, incarnation, false);
+    if (sync.kind == DSM_SYNC_BARRIER) dsm_sync_reap(call, &sync, self, incarnation, false);
+    if (sync.kind == DSM_SYNC_SEMAPHORE) dsm_sync_semaphore_consume(call, &sync);
   }
 }
 

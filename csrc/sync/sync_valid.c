@@ -6,6 +6,7 @@
 #include "sync_kind.h"
 #include "sync_limit.h"
 #include "sync_queue_chain.h"
+#include "sync_semaphore.h"
 
 #define ITEMS_AT_ONCE 4096u /* items per hold of the lock: a few hundred microseconds */
 #define OTHERS_TURN_US 50u  /* pause between holds, for waiting threads */
@@ -14,7 +15,7 @@
 static const struct {
   uint32_t words, far_words, heap_words;
 } sealed[DSM_SYNC_CHANNEL + 1] = {
-    [DSM_SYNC_SEMAPHORE] = {3, 0, DSM_PARTICIPANTS_MAX},
+    [DSM_SYNC_SEMAPHORE] = {3, 0, DSM_SYNC_SEMAPHORE_CELLS},
     [DSM_SYNC_BARRIER] = {2, 0, DSM_PARTICIPANTS_MAX},
     [DSM_SYNC_EVENT] = {1, 0, 0},
     [DSM_SYNC_CONDITION] = {1, 0, DSM_SYNC_WAITERS_MAX},

@@ -1,13 +1,15 @@
 """The semaphores of `mp.Manager`, whose permits any process may release.
 
-The state is one object, which a conditional put replaces: (free permits, holdings). The holdings
-count the permits that each process has acquired, so that those of a killed process return. A
-process that exits normally has consumed its permits. Once a process releases a permit that it has
-not acquired, the semaphore counts events and not holders, and the holdings are None.
+The state is one object, which a conditional put replaces: (free permits, holdings, loans). The
+holdings count the permits that each process has acquired, so that those of a killed process return.
+A process that exits normally has consumed them. Once a process releases a permit that it has not
+acquired, the semaphore counts events and not holders, and the holdings are None. The loans count
+the permits of `with` blocks, which return however their process ends.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing import managers, util
 from typing import Any
@@ -65,7 +67,7 @@ class Semaphore(Stored, locks.Semaphore, _StandardAcquirer):  # type: ignore[mis
     def _build(cls, owner: Owner, value: Count, is_bounded: bool) -> Semaphore:
         permits = check_count("value", value, 0, PERMITS_MAX)
         proxy = cls._allocate(owner)
-        owner.region.put(proxy._number, (permits, {}))
+        owner.region.put(proxy._number, (permits, {}, {}))
         proxy._bound = permits if is_bounded else None
         return proxy
 
@@ -83,8 +85,8 @@ class Semaphore(Stored, locks.Semaphore, _StandardAcquirer):  # type: ignore[mis
 
     @checked
     def _getvalue(self) -> int:
-        free, holdings = self._region[self._number]
-        return int(free + _remove_killed(holdings))
+        free, holdings, loans = self._region[self._number]
+        return int(free + _remove_dead(holdings) + _remove_dead(loans))
 
     @property
     def value(self) -> int:
@@ -95,32 +97,32 @@ class Semaphore(Stored, locks.Semaphore, _StandardAcquirer):  # type: ignore[mis
         """Return whether no permit is available. The standard proxy declares this method."""
         return not self.value
 
-    def _store(self, free: int, holdings: Any, version: int) -> bool:
+    def _store(self, state: tuple[int, Any, Any], version: int) -> bool:
         try:
-            self._region.put(self._number, (free, holdings), if_version=version)
+            self._region.put(self._number, state, if_version=version)
         except VersionConflictError:
             return False
         return True
 
     def _forget(self, identity: tuple[int, int]) -> None:
         while True:
-            (free, holdings), version = self._region.get_versioned(self._number)
-            if not (holdings and holdings.pop(identity, 0)) or self._store(free, holdings, version):
+            state, version = self._region.get_versioned(self._number)
+            if not (state[1] and state[1].pop(identity, 0)) or self._store(state, version):
                 return
 
-    def _take(self, seconds: float) -> bool:
+    def _take(self, seconds: float, is_loan: bool = False) -> bool:
         holder, deadline = _holder.get(), time.monotonic() + seconds
         holder.semaphores[self._number] = self._owner.cluster_name, self._owner.number
         while True:
-            (free, holdings), version = self._region.get_versioned(self._number)
+            (free, holdings, loans), version = self._region.get_versioned(self._number)
             if not free and (left := deadline - time.monotonic()) > 0:
                 wait_version(self._region, self._number, version, left)
                 continue
-            if not (free := free or _remove_killed(holdings)):
+            if not (free := free or _remove_dead(holdings) + _remove_dead(loans)):
                 return False
-            if holdings is not None:
-                holdings[holder.identity] = holdings.get(holder.identity, 0) + 1
-            if self._store(free - 1, holdings, version):
+            if (counts := loans if is_loan else holdings) is not None:
+                counts[holder.identity] = counts.get(holder.identity, 0) + 1
+            if self._store((free - 1, holdings, loans), version):
                 return True
 
     @checked
@@ -130,16 +132,14 @@ class Semaphore(Stored, locks.Semaphore, _StandardAcquirer):  # type: ignore[mis
             raise UsageError("can't specify timeout for non-blocking acquire")
         return any(map(self._take, self._owner.slice_wait(timeout if blocking else 0)))
 
+    @checked
+    def _borrow(self, blocking: bool = True) -> bool:
+        slices = self._owner.slice_wait(None if blocking else 0)
+        return any(self._take(seconds, is_loan=True) for seconds in slices)
+
     async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Acquire a permit as `acquire` does, without blocking the event loop."""
-        import asyncio
-
-        deadline = deadline_of(timeout)
-        while not await run_step(None, self.acquire, False):
-            if time_left(deadline) == 0:
-                return False
-            await asyncio.sleep(POLL_S)
-        return True
+        return await _poll(self.acquire, timeout)
 
     @checked
     def release(self, n: Count = 1) -> None:
@@ -148,29 +148,56 @@ class Semaphore(Stored, locks.Semaphore, _StandardAcquirer):  # type: ignore[mis
         Raises:
             UsageError: If that would exceed the bound. This is a `ValueError`.
         """
-        count, identity = check_count("n", n, 1, PERMITS_MAX), _holder.get().identity
+        self._give(check_count("n", n, 1, PERMITS_MAX), is_loan=False)
+
+    def _give(self, count: int, is_loan: bool) -> None:
+        identity = _holder.get().identity
         while True:
-            (free, holdings), version = self._region.get_versioned(self._number)
+            (free, holdings, loans), version = self._region.get_versioned(self._number)
             if self._bound is not None and free + count > self._bound:
                 raise UsageError("Semaphore released too many times")
-            if holdings is None or (remaining := holdings.pop(identity, 0) - count) < 0:
+            rest = _deduct(loans, identity, count) if is_loan else count
+            if holdings is not None and _deduct(loans, identity, _deduct(holdings, identity, rest)):
                 holdings = None
-            elif remaining:
-                holdings[identity] = remaining
-            if self._store(free + count, holdings, version):
+            if self._bound is not None and free + count + sum(loans.values()) > self._bound:
+                loans = {}  # this call has released the permit of another process's block
+            if self._store((free + count, holdings, loans), version):
                 return
 
     def delete(self) -> None:
         """Do nothing, because the manager frees the semaphore."""
 
-    __enter__ = acquire
+    __enter__ = _borrow
 
+    @checked
     def __exit__(self, *exception: object) -> None:
-        self.release()
+        self._give(1, is_loan=True)
+
+    async def __aenter__(self) -> None:
+        await _poll(self._borrow, None)
 
 
-def _remove_killed(holdings: dict[tuple[int, int], int] | None) -> int:
-    """Remove the holdings of dead processes, and return the number of their permits."""
+async def _poll(acquire: Callable[[bool], bool], timeout: Duration | None) -> bool:
+    import asyncio
+
+    deadline = deadline_of(timeout)
+    while not await run_step(None, acquire, False):
+        if time_left(deadline) == 0:
+            return False
+        await asyncio.sleep(POLL_S)
+    return True
+
+
+def _deduct(counts: dict[tuple[int, int], int], identity: tuple[int, int], permits: int) -> int:
+    """Lower the count of a process by up to `permits`, and return the rest of those."""
+    remaining = counts.pop(identity, 0) - permits
+    if remaining > 0:
+        counts[identity] = remaining
+    return max(-remaining, 0)
+
+
+def _remove_dead(holdings: dict[tuple[int, int], int] | None) -> int:
+    """Remove the holdings or loans of dead processes, and return the number of their permits."""
     if not holdings:
         return 0
     return sum(holdings.pop(holder) for holder in [*holdings] if not process_alive(*holder))

@@ -9,7 +9,7 @@ from dsm_native._native.faults cimport raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.primitives.sync cimport (
     Attempt, DSM_SYNC_EVERYONE, DSM_SYNC_LOCK, DSM_SYNC_PERMITS_MAX, DSM_SYNC_SEMAPHORE,
-    DSM_SYNC_SEMAPHORE_HEAP_BYTES, SyncCore, attempt_at, core_ready, dsm_sync_holder,
+    DSM_SYNC_SEMAPHORE_HEAP_BYTES, SyncCore, attempt_at, core_ready, dsm_sync, dsm_sync_holder,
     dsm_sync_lock_depth, dsm_sync_lock_depth_set, dsm_sync_lock_holder, dsm_sync_lock_is_owned,
     dsm_sync_lock_release, dsm_sync_lock_spin, dsm_sync_lock_try, dsm_sync_party_self,
     dsm_sync_prepare, dsm_sync_semaphore_release, dsm_sync_semaphore_try, dsm_sync_semaphore_value,
@@ -29,6 +29,11 @@ include "../durations.pxi"
 include "../greenlets.pxi"
 include "../start_call.pxi"
 include "../thread_identity.pxi"
+
+cdef extern from "sync/sync_semaphore.h" nogil:
+    dsm_status dsm_sync_semaphore_borrow(dsm_call *call, const dsm_sync *sync,
+                                         uint32_t *left) noexcept
+    dsm_status dsm_sync_semaphore_return(dsm_call *call, const dsm_sync *sync) noexcept
 
 cdef object NO_TIMEOUT = -1
 
@@ -64,7 +69,8 @@ cdef class Acquirable(SyncCore):
     cdef bint is_available(self) except -1:
         raise NotImplementedError
 
-    cdef int release_one(self) except -1:
+    cdef int undo(self, Attempt *what) except -1:
+        # Releases what that attempt has acquired.
         raise NotImplementedError
 
     @cython.final
@@ -126,7 +132,7 @@ cdef class Acquirable(SyncCore):
                     wait.block(min(left, turn.claim()) if is_first else left)
         except BaseException:
             if acquired:  # the end of the wait was interrupted
-                self.release_one()
+                self.undo(what)
             raise
         return acquired
 
@@ -158,7 +164,7 @@ cdef class LockCore(Acquirable):
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         return holder.party == 0
 
-    cdef int release_one(self) except -1:
+    cdef int undo(self, Attempt *what) except -1:
         return self.release_record()
 
     @cython.final
@@ -354,6 +360,8 @@ PERMITS_MAX = DSM_SYNC_PERMITS_MAX
 cdef enum:
     TAKE = 0
     GIVE = 1
+    BORROW = 2  # these two serve a `with` block
+    RETURN = 3
 
 
 cdef class SemaphoreCore(Acquirable):
@@ -366,6 +374,10 @@ cdef class SemaphoreCore(Acquirable):
     cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil:
         if what.action == GIVE:
             return dsm_sync_semaphore_release(call, &self.sync, what.number)
+        if what.action == BORROW:
+            return dsm_sync_semaphore_borrow(call, &self.sync, &what.number)
+        if what.action == RETURN:
+            return dsm_sync_semaphore_return(call, &self.sync)
         return dsm_sync_semaphore_try(call, &self.sync, &what.number)
 
     def acquire(self, bint blocking=True, timeout=None):
@@ -381,45 +393,60 @@ cdef class SemaphoreCore(Acquirable):
         Raises:
             UsageError: If `timeout` is given with `blocking=False`.
         """
-        cdef Attempt what
         if not blocking and timeout is not None:
             raise UsageError("can't specify timeout for non-blocking acquire")
-        what.action = TAKE
+        return self.take_permit(TAKE, blocking, timeout)
+
+    cdef bint take_permit(self, int action, bint blocking, object timeout) except -1:
+        cdef Attempt what
+        what.action = action
         if not blocking:
-            return (self.try_once(&what) or self.try_after_reaping(&what)) and self.finish_acquire()
-        if self.try_in_turn(&what, None):
-            return self.finish_acquire()
-        if not self.wait_in_turn(&what, seconds_of(timeout)):
-            return False
-        if what.number:  # releases during this thread's wake-up woke no other waiter
-            dsm_sync_wake(&self.sync, 0, 1)
-        return self.finish_acquire()
+            if not (self.try_once(&what) or self.try_after_reaping(&what)):
+                return False
+        elif not self.try_in_turn(&what, None):
+            if not self.wait_in_turn(&what, seconds_of(timeout)):
+                return False
+            if what.number:  # releases during this thread's wake-up woke no other waiter
+                dsm_sync_wake(&self.sync, 0, 1)
+        return self.finish_acquire(&what)
 
     def _try_in_turn(self, Turn turn):
         """Acquire a permit if one is available and no older waiter has a claim."""
         cdef Attempt what = attempt_at(TAKE, 0)
-        return self.try_in_turn(&what, turn) and self.finish_acquire()
+        return self.try_in_turn(&what, turn) and self.finish_acquire(&what)
+
+    def _borrow_in_turn(self, Turn turn):
+        """Acquire the permit of an `async with` block, as `_try_in_turn` does."""
+        cdef Attempt what = attempt_at(BORROW, 0)
+        return self.try_in_turn(&what, turn) and self.finish_acquire(&what)
 
     cdef bint is_available(self) except -1:
         return self.value > 0
 
-    cdef int release_one(self) except -1:
-        return self.release_record(1)
+    cdef int undo(self, Attempt *what) except -1:
+        cdef Attempt release = attempt_at(RETURN if what.action == BORROW else GIVE, 1)
+        return self.perform(&release)
 
-    cdef bint finish_acquire(self) except -1:
+    cdef bint finish_acquire(self, Attempt *what) except -1:
         # A permit is now held. If the Python code here is interrupted, it is released again.
         try:
             self.merge_session(False)
         except BaseException:
             allow_stalls(False)
-            self.release_record(1)
+            self.undo(what)
             raise
         return True
 
-    cdef int release_record(self, uint32_t count) except -1:
-        cdef Attempt what = attempt_at(GIVE, count)
-        self.perform(&what)
-        return 0
+    cdef int release_permits(self, int action, uint32_t count) except -1:
+        cdef Attempt what = attempt_at(action, count)
+        try:
+            self.publish_session()
+        except StalledError:  # the release is repeated
+            raise
+        except BaseException:
+            self.perform(&what)
+            raise
+        return self.perform(&what)
 
     def release(self, n=1):
         """Release permits. Those that this process holds are returned first, and the rest are new.
@@ -437,20 +464,13 @@ cdef class SemaphoreCore(Acquirable):
             raise UsageError("n must be one or more")
         if n > DSM_SYNC_PERMITS_MAX:
             raise UsageError(f"n must be at most {DSM_SYNC_PERMITS_MAX}")
-        try:
-            self.publish_session()
-        except StalledError:  # the release is repeated
-            raise
-        except BaseException:
-            self.release_record(n)
-            raise
-        self.release_record(n)
+        self.release_permits(GIVE, n)
 
     def __enter__(self):
-        return self.acquire()
+        return self.take_permit(BORROW, True, None)
 
     def __exit__(self, *exception):
-        self.release()
+        self.release_permits(RETURN, 1)
 
     @property
     def value(self):

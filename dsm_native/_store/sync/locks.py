@@ -106,12 +106,12 @@ class Lock(LockCore):
 class Semaphore(SemaphoreCore):
     """A named `threading.Semaphore`, or a `BoundedSemaphore` if it is bounded.
 
-    A bounded semaphore limits access. A process may release only its own permits, and they return
-    whenever it ends or leaves the cluster.
+    The permit of a `with` block returns whenever its process ends or leaves the cluster. So do all
+    permits of a bounded semaphore, of which a process may release only its own.
 
     Without a bound, any process may release. A normal exit consumes the permits that the process
-    holds. A kill returns them, but only until some process has released more than it held. From
-    then on the semaphore only counts, as one that signals between processes must.
+    took with `acquire`. A kill returns them, but only until some process has released more than it
+    held. From then on `acquire` only counts, as it must in a semaphore that signals.
     """
 
     __slots__ = ()
@@ -128,13 +128,13 @@ class Semaphore(SemaphoreCore):
         return await waiting.acquire(self, timeout)
 
     async def __aenter__(self) -> None:
-        await self.acquire_async()
+        await waiting.acquire(self, None, self._borrow_in_turn)
 
     async def __aexit__(self, *exception: object) -> None:
         try:
-            call_step(None, self.release)
+            call_step(None, self.__exit__)
         except StalledError as stall:
-            await finish_step(stall, self.release)
+            await finish_step(stall, self.__exit__)
 
     def __repr__(self) -> str:
         return f"<Semaphore {self.name!r}, {self.value} of its permits are free>"

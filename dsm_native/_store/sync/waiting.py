@@ -11,6 +11,7 @@ from dsm_native._native.primitives.event_loops import has_line
 from dsm_native._native.primitives.listener import ObjectWatch
 from dsm_native._native.primitives.lock import LockCore, ObjectTurn, SemaphoreCore
 from dsm_native._native.primitives.sync import SyncCore
+from dsm_native._native.primitives.turns import Turn
 from dsm_native._native.stalls import StalledError, call_step
 
 
@@ -35,18 +36,25 @@ async def until(
     return await awaiting.until(ObjectWatch(core, which), attempt, deadline_after(timeout), line)
 
 
-async def acquire(core: LockCore | SemaphoreCore, timeout: Duration | None) -> bool:
-    """Acquire a lock or a permit after the tasks and processes that have waited longer."""
-    line = core._index, 0
+async def acquire(
+    core: LockCore | SemaphoreCore,
+    timeout: Duration | None,
+    attempt: Callable[[Turn | None], bool] | None = None,
+) -> bool:
+    """Acquire a lock or a permit after the tasks and processes that have waited longer.
+
+    A wait without a timeout may pass an `attempt` to use in place of `core._try_in_turn`.
+    """
+    line, attempt = (core._index, 0), attempt or core._try_in_turn
     try:
-        if not has_line(core._handle, line) and call_step(None, core._try_in_turn, None):
+        if not has_line(core._handle, line) and call_step(None, attempt, None):
             return True
     except StalledError:
         pass
     deadline = deadline_after(timeout)
     try:
         return await awaiting.acquire_in_turn(
-            ObjectWatch(core, 0), line, ObjectTurn(core), core._try_in_turn, deadline
+            ObjectWatch(core, 0), line, ObjectTurn(core), attempt, deadline
         ) or call_step(None, core.acquire, False)  # it also checks whether the holder has died
     except StalledError:
         return False

@@ -9,6 +9,7 @@ from children import Child, forever
 from processes import run
 
 import dsm_native as dsm
+import dsm_native.mp as mp
 
 FORK = multiprocessing.get_context("fork")
 HOLDER = """
@@ -76,3 +77,71 @@ def test_changed_limit_applies_to_consumed_permits(nodeless):
     assert (nodeless.semaphore("gate", 1).value, nodeless.check().clean) == (0, True)
     gate.release(3)
     assert (gate.value, nodeless.semaphore("gate", 3).value) == (1, 3)
+
+
+BLOCK = """
+import asyncio, os, sys, threading, time, dsm_native as dsm
+cluster = dsm.attach(sys.argv[1])
+semaphore, ending = cluster.semaphore(sys.argv[2]), sys.argv[3]
+view = cluster.default.view("large") if ending == "view" else None
+entered = threading.Event()
+
+def block():
+    with semaphore:
+        entered.set()
+        time.sleep(600)
+
+async def awaited_block():
+    async with semaphore:
+        entered.set()
+        await asyncio.sleep(600)
+
+target = (lambda: asyncio.run(awaited_block())) if ending == "awaited" else block
+threading.Thread(target=target, daemon=True).start()
+entered.wait()
+assert semaphore.acquire(False)
+if ending == "kill":
+    os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "signals"), [("exit", 0), ("view", 0), ("awaited", 0), ("exit", 1), ("kill", 1)]
+)
+def test_permit_of_a_block_returns_however_its_process_ends(shared, label, ending, signals):
+    semaphore = shared.semaphore(label, 2 - signals)
+    if signals:
+        semaphore.release()
+    shared["large"] = bytes(1 << 20)
+    assert run(BLOCK, shared.name, label, ending).returncode == (-9 if ending == "kill" else 0)
+    assert [semaphore.acquire(timeout=20), semaphore.acquire(timeout=0.1)] == [True, False]
+    assert shared.check().clean
+
+
+def test_block_may_release_its_permit_for_a_while(nodeless):
+    semaphore = nodeless.semaphore("gate", 1, bounded=True)
+    with semaphore:
+        semaphore.release()
+        assert semaphore.acquire(False)
+    with pytest.raises(dsm.UsageError):
+        semaphore.release()
+    assert (semaphore.value, nodeless.check().clean) == (1, True)
+
+
+def test_first_signal_leaves_the_permit_of_a_block_in_use(nodeless):
+    semaphore = nodeless.semaphore("gate", 2)
+    with dsm.attach(nodeless.name) as other:
+        theirs = other.semaphore("gate")
+        assert theirs.__enter__() and theirs.acquire(False)
+        semaphore.release(3)
+        assert (semaphore.value, nodeless.check().clean) == (3, True)
+    assert semaphore.value == 4
+
+
+def test_permit_of_a_block_returns_to_the_semaphore_of_a_manager():
+    with mp.Manager() as manager:
+        semaphore = manager.Semaphore(2)
+        process = FORK.Process(target=lambda: (semaphore.__enter__(), semaphore.acquire()))
+        process.start()
+        process.join()
+        assert [semaphore.acquire(timeout=20), semaphore.acquire(False)] == [True, False]
