@@ -33,6 +33,7 @@ PROOFS = {
     "frozen_training": [r"learned height: 3\.00", r"the workers grew by \d MB"],
     "train_images": [r"accuracy in the last epoch: 100%"],
     "track_video": [r"240 frames; the object moved from x = 0 to x = 956"],
+    "camera_slots": [r"last shown: 99", r"in order: True"],
     "frozen_service": [r"the latest prices: \[10, 10\]", r"300 answers; mixed versions: 0"],
     "frozen_file": [
         r"first start: builds: 1, answer: {'name': 'item7', 'price': 5, 'tags': \['new'\]}",
@@ -182,7 +183,7 @@ def output_of(name: str, folder: Path) -> str:
         check=False,
     )
     assert ran.returncode == 0, ran.stderr
-    retried = dict.fromkeys(["one_copy", "first_screen", "bank", "heat"], "SIGKILL")
+    retried = dict.fromkeys(["one_copy", "first_screen", "bank", "heat", "camera_slots"], "SIGKILL")
     expected = {**retried, "convert_files": "5000/5000"}.get(name)
     assert expected in ran.stderr if expected else not remove_dask_noise(ran.stderr), ran.stderr
     return ran.stdout

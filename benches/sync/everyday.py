@@ -1,6 +1,6 @@
-"""Everyday calls compared with their usual libraries: a queue, a histogram, a list and a script.
+"""Everyday calls compared with their usual libraries: queues, a histogram, a list and a script.
 
-Every contender has its default settings, and all take turns within one run.
+Except in _scheduler.py, every contender has its default settings. All take turns within one run.
 """
 
 import functools
@@ -19,6 +19,7 @@ import dsm_native
 from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, interleave, one_round, ratio
 from benches.harness.targets import Target
+from benches.sync import _scheduler
 
 FORK = multiprocessing.get_context("fork")
 # diskcache also imports Django if that is installed, which doubles its start-up time.
@@ -181,6 +182,7 @@ TARGETS = (
         0.08,
     ),
     Target("startup_script", "script that imports, opens and reads one key / diskcache", 1.1, 0.7),
+    *_scheduler.TARGETS,
 )
 COMPARISONS = (
     Comparison(
@@ -195,10 +197,11 @@ COMPARISONS = (
         "ours",
         {"peer": "diskcache"},
     ),
+    *_scheduler.COMPARISONS,
 )
 
 
 def measure(quick: bool) -> Findings:
-    if quick:
-        return everyday_calls(rounds=3, queue_items=500)
-    return everyday_calls(rounds=11, queue_items=10_000)
+    found = everyday_calls(rounds=3 if quick else 11, queue_items=500 if quick else 10_000)
+    found.merge(_scheduler.measure(quick))
+    return found

@@ -1,16 +1,18 @@
 /* Copies counters, atomic arrays and queues into an image, and puts saved items back. */
 #include "sync_image.h"
 
+#include <math.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "sync_event.h"
 #include "sync_limit.h"
 #include "sync_names.h"
-#include "sync_queue_chain.h"
+#include "sync_queue_ranked.h"
 #include "sync_record.h"
 
 #define SLICE_ITEMS 256u /* copied per hold of a queue's lock, at first */
+#define SLICE_NODES 2048u
 #define CLAIM_STATE_MASK 3u
 
 static uint64_t distance(uint64_t from, uint64_t to) {
@@ -71,6 +73,16 @@ static dsm_status append_item(dsm_call *call, const dsm_sync *sync, dsm_image_pa
   return append(call, part, item->bytes, item->length);
 }
 
+static dsm_status append_ranked(dsm_call *call, const dsm_sync *sync, dsm_image_part *part,
+                                uint64_t position, const dsm_ranked_item *item) {
+  dsm_image_item head = {sync->check,      position,
+                         item->deliveries, (uint16_t)(sizeof item->key + item->length),
+                         item->codec,      0};
+  DSM_TRY(append(call, part, &head, sizeof head));
+  DSM_TRY(append(call, part, &item->key, sizeof item->key));
+  return append(call, part, item->bytes, item->length);
+}
+
 static dsm_status copy_claims(dsm_call *call, const dsm_sync *sync, dsm_image_part *table) {
   dsm_sync_item item;
   uint64_t state, position, times;
@@ -85,24 +97,33 @@ static dsm_status copy_claims(dsm_call *call, const dsm_sync *sync, dsm_image_pa
     DSM_TRY(dsm__queue_read(call, sync, &at->times, &times));
     DSM_TRY(dsm__queue_slot_read(call, sync, dsm__queue_claim_slot(call->space, claim), position,
                                  &item));
-    DSM_TRY(append_item(call, sync, table, &item, dsm__queue_acknowledges(sync) ? times : 0, 1));
+    if (!dsm__queue_acknowledges(sync)) times = 0;
+    dsm_ranked_item ranked = {
+        {at->priority, 0, at->turn}, item.bytes, item.length, (uint32_t)times, item.codec};
+    DSM_TRY(at->turn ? append_ranked(call, sync, table, position, &ranked)
+                     : append_item(call, sync, table, &item, times, 1));
   }
 }
 
 /* The copying of one queue. */
 typedef struct queue_walk {
+  dsm_call *call;
+  const dsm_sync *sync;
   dsm_sync_image *image;
   uint64_t head, tail;
   uint32_t block;  /* that holds the slot before the cursor; 0: not known */
   uint32_t budget; /* grows, so that the walk overtakes the producers */
+  dsm_ranked_pass pass;
+  uint64_t revision; /* at the start of the pass */
 } queue_walk;
 
 static dsm_status seek(dsm_call *call, const dsm_sync *sync, queue_walk *walk,
                        dsm_image_cursor *cursor) {
   dsm_sync_slot_shm *slot;
   uint64_t copied = distance(walk->head, cursor->position);
-  if (cursor->identity != sync->check || !copied || copied > distance(walk->head, walk->tail)) {
-    *cursor = (dsm_image_cursor){sync->check, walk->head};
+  bool is_other = cursor->identity != sync->check;
+  if (is_other || !copied || copied > distance(walk->head, walk->tail)) {
+    *cursor = (dsm_image_cursor){sync->check, walk->head, is_other ? 0 : cursor->revision};
     walk->block = 0;
   } else if (walk->block == 0 && cursor->position != walk->tail) {
     uint64_t slots = dsm__queue_block_slots(dsm__queue_slot_bits(call->space, sync));
@@ -126,18 +147,45 @@ static dsm_status copy_items(dsm_call *call, const dsm_sync *sync, queue_walk *w
   return DSM_OK;
 }
 
+static dsm_status copy_node(void *context, uint64_t index, const dsm_ranked_item *item) {
+  queue_walk *walk = context;
+  return append_ranked(walk->call, walk->sync, &walk->image->parts[DSM_IMAGE_ITEMS], index, item);
+}
+
+/* Each pass copies the changes since the start of the previous one. Returns DSM_RETRY until a pass
+ * has ended at the revision at which it started. */
+static dsm_status copy_nodes(dsm_call *call, const dsm_sync *sync, queue_walk *walk,
+                             uint64_t revision) {
+  dsm_image_cursor *cursor = &walk->image->cursors[sync->index];
+  if (walk->pass.end == UINT64_MAX) walk->revision = revision;
+  walk->pass.since = cursor->revision;
+  if (revision != cursor->revision) DSM_TRY(dsm__ranked_walk(call, sync, &walk->pass));
+  cursor->revision = walk->revision;
+  walk->pass.end = UINT64_MAX;
+  walk->pass.budget *= 2;
+  return walk->revision == revision ? DSM_OK : DSM_RETRY;
+}
+
 /* The lock is held. The slice that reaches the tail also writes the queue's entry. */
 static dsm_status copy_slice(dsm_call *call, const dsm_sync *sync, queue_walk *walk) {
   dsm_image_part *table = &walk->image->parts[DSM_IMAGE_QUEUES];
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &walk->head));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &walk->tail));
-  if (walk->image->cursors) DSM_TRY(copy_items(call, sync, walk));
+  uint64_t ranked, revision;
+  DSM_TRY(dsm__ranked_count(call, sync, &ranked));
+  DSM_TRY(dsm__ranked_revision(call, sync, &revision));
+  if (walk->image->cursors) {
+    DSM_TRY(copy_items(call, sync, walk));
+    DSM_TRY(copy_nodes(call, sync, walk, revision));
+  }
   dsm_image_entry entry = describe(sync);
   uint64_t start = table->used;
   DSM_TRY(dsm_sync_limit(call, sync, &entry.words[DSM_SYNC_QUEUE_MAXSIZE]));
+  entry.words[1] = ranked << 1 | dsm__queue_acknowledges(sync);
   entry.words[2] = walk->head;
   entry.words[3] = walk->tail;
   entry.words[4] = sync->settings[DSM_SYNC_QUEUE_REPLICAS];
+  entry.words[5] = revision;
   DSM_TRY(append(call, table, &entry, sizeof entry));
   DSM_TRY(copy_claims(call, sync, table));
   entry.bytes = table->used - start - sizeof entry;
@@ -146,7 +194,8 @@ static dsm_status copy_slice(dsm_call *call, const dsm_sync *sync, queue_walk *w
 }
 
 static dsm_status copy_queue(dsm_call *call, const dsm_sync *sync, dsm_sync_image *image) {
-  queue_walk walk = {.image = image, .budget = SLICE_ITEMS};
+  queue_walk walk = {.call = call, .sync = sync, .image = image, .budget = SLICE_ITEMS};
+  walk.pass = (dsm_ranked_pass){0, UINT64_MAX, SLICE_NODES, copy_node, &walk};
   dsm_status status;
   uint64_t shutdown;
   DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
@@ -191,14 +240,47 @@ void dsm_sync_image_free(dsm_sync_image *image) {
   for (unsigned part = 0; part < DSM_IMAGE_PARTS; part++) free(image->parts[part].bytes);
 }
 
-dsm_status dsm_sync_image_put(dsm_call *call, const dsm_sync *sync, const dsm_image_item *item,
-                              const uint8_t *bytes) {
-  bool more, acknowledges = dsm__queue_acknowledges(sync);
-  dsm_sync_item taken;
-  if (item->bytes > (acknowledges ? DSM_SYNC_SLOT_BYTES : DSM_SYNC_ITEM_BYTES) ||
+static dsm_status check_saved(dsm_call *call, const dsm_sync *sync, const dsm_image_item *item,
+                              bool is_valid) {
+  bool acknowledges = dsm__queue_acknowledges(sync);
+  if (!is_valid || item->bytes > (acknowledges ? DSM_SYNC_SLOT_BYTES : DSM_SYNC_ITEM_BYTES) ||
       (item->codec == DSM_SYNC_REFERENCE && item->bytes > DSM_SYNC_REFERENCE_BYTES) ||
       item->codec == DSM_SYNC_CONTINUATION || (item->deliveries && !acknowledges))
     return dsm_sync_fail_corrupt(call, sync, "a saved queue item is invalid");
+  return DSM_OK;
+}
+
+static dsm_status put_ranked_locked(dsm_call *call, const dsm_sync *sync, dsm_ranked_item item,
+                                    bool was_taken) {
+  int64_t earliest;
+  DSM_TRY(dsm__queue_prepare_claims(call, sync));
+  if (was_taken) {
+    int64_t now = (int64_t)dsm_os_monotonic_ns();
+    DSM_TRY(dsm__ranked_earliest(call, sync, &earliest));
+    item.key.due_ns = (earliest < now ? earliest : now) - 1;
+  }
+  return dsm__ranked_add(call, sync, item, 0);
+}
+
+dsm_status dsm_sync_image_put_ranked(dsm_call *call, const dsm_sync *sync,
+                                     const dsm_image_item *item, const uint8_t *bytes,
+                                     dsm_sync_key key, bool was_taken) {
+  bool is_valid = item->bytes <= DSM_SYNC_SLOT_BYTES && !isnan(key.priority.high) &&
+                  !isnan(key.priority.low) && key.due_ns >= -DSM_SYNC_DELAY_NS_MAX &&
+                  key.due_ns != DSM_SYNC_NEVER;
+  DSM_TRY(check_saved(call, sync, item, is_valid));
+  dsm_ranked_item ranked = {key, bytes, item->bytes, item->deliveries, item->codec};
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = put_ranked_locked(call, sync, ranked, was_taken);
+  dsm_lock_drop(&sync->record->lock);
+  return status;
+}
+
+dsm_status dsm_sync_image_put(dsm_call *call, const dsm_sync *sync, const dsm_image_item *item,
+                              const uint8_t *bytes) {
+  bool more;
+  dsm_sync_item taken;
+  DSM_TRY(check_saved(call, sync, item, true));
   DSM_TRY(dsm_sync_queue_put(call, sync, item->codec, bytes, item->bytes, &more));
   if (item->deliveries == 0) return DSM_OK;
   DSM_TRY(dsm_sync_queue_get(call, sync, &taken));

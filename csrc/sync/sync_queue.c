@@ -8,7 +8,7 @@
 #include "sync_kind.h"
 #include "sync_limit.h"
 #include "sync_pause.h"
-#include "sync_queue_chain.h"
+#include "sync_queue_ranked.h"
 
 #define POSITION_MASK DSM_SEAL_VALUE_MASK
 #define POLL_ROUNDS 16
@@ -59,8 +59,10 @@ static dsm_status repair_extras(dsm_call *call, const dsm_sync *sync, uint64_t h
 
 dsm_status dsm__sync_queue_repair(dsm_call *call, const dsm_sync *sync) {
   uint64_t head, tail;
+  DSM_TRY(dsm__ranked_recover(call, sync));
   DSM_TRY(dsm__queue_chain_repair(call, sync));
   DSM_TRY(dsm__queue_count_claims(call, sync));
+  DSM_TRY(dsm__ranked_compact(call, sync));
   if (dsm__queue_acknowledges(sync)) return DSM_OK;
   DSM_TRY(read_ends(call, sync, &head, &tail));
   DSM_TRY(dsm__queue_follow_tail(call, sync, tail));
@@ -72,6 +74,7 @@ dsm_status dsm__sync_queue_clear(dsm_call *call, const dsm_sync *sync) {
   dsm_sync_slot_shm *slot;
   DSM_TRY(read_ends(call, sync, &head, &tail));
   DSM_TRY(read_extras(call, sync, &put, &taken));
+  DSM_TRY(dsm__ranked_clear(call, sync));
   while (head != tail) {
     DSM_TRY(dsm__queue_first(call, sync, head, &slot));
     head = (head + 1) & POSITION_MASK;
@@ -104,13 +107,14 @@ dsm_status dsm_sync_queue_is_dropping(dsm_call *call, const dsm_sync *sync, bool
 /* The state that a put needs. */
 typedef struct put_place {
   uint64_t head, tail;
-  bool more; /* there is space for a second item */
+  uint64_t ranked; /* waiting items that are not in the slots */
+  bool more;       /* there is space for a second item */
 } put_place;
 
-/* A put that has a reservation ignores the bound. */
-static inline dsm_status find_place(dsm_call *call, const dsm_sync *sync, bool is_reserved,
-                                    put_place *out) {
-  uint64_t maxsize, used, reserved;
+/* A put that has a reservation ignores the bound. The caller has set out->ranked. */
+static inline dsm_status check_place(dsm_call *call, const dsm_sync *sync, bool is_reserved,
+                                     put_place *out) {
+  uint64_t maxsize, used, reserved, abandoned;
   bool is_shut_down;
   DSM_TRY(dsm_sync_queue_is_shut_down(call, sync, &is_shut_down));
   if (DSM_UNLIKELY(is_shut_down)) return fail_shut_down(call, sync, "put into");
@@ -119,11 +123,18 @@ static inline dsm_status find_place(dsm_call *call, const dsm_sync *sync, bool i
   out->more = true;
   if (!maxsize || is_reserved) return DSM_OK;
   DSM_TRY(dsm__queue_length(call, sync, out->head, out->tail, &used));
-  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_RESERVED, &reserved));
+  DSM_TRY(dsm__queue_count_reserved(call, sync, &reserved, &abandoned));
   used += reserved;
+  used += out->ranked;
   if (used >= maxsize) return DSM_RETRY;
   out->more = used + 1 < maxsize;
   return DSM_OK;
+}
+
+static inline dsm_status find_place(dsm_call *call, const dsm_sync *sync, bool is_reserved,
+                                    put_place *out) {
+  DSM_TRY(dsm__ranked_count(call, sync, &out->ranked));
+  return check_place(call, sync, is_reserved, out);
 }
 
 bool dsm_sync_queue_may_refuse(dsm_space *space, const dsm_sync *sync) {
@@ -134,7 +145,10 @@ bool dsm_sync_queue_may_refuse(dsm_space *space, const dsm_sync *sync) {
   /* Reading the head of an unbounded queue would take its cache line from the consumer. */
   if (dsm_sync_limit(&call, sync, &maxsize) == DSM_OK && maxsize == 0)
     return dsm_sync_queue_is_shut_down(&call, sync, &is_shut_down) != DSM_OK || is_shut_down;
-  return find_place(&call, sync, false, &place) != DSM_OK;
+  /* The tree may be read only under the lock. */
+  if (dsm__queue_read_rare(&call, sync, DSM__QUEUE_TREE, &place.ranked) != DSM_OK || place.ranked)
+    return true;
+  return check_place(&call, sync, false, &place) != DSM_OK;
 }
 
 dsm_status dsm_sync_queue_check_space(dsm_call *call, const dsm_sync *sync, bool *more) {
@@ -146,44 +160,66 @@ dsm_status dsm_sync_queue_check_space(dsm_call *call, const dsm_sync *sync, bool
   return status;
 }
 
-/* A reference must be deliverable even if memory is exhausted by then (I-9). The chain of items
- * comes first, because blocks of claims that are no longer needed become its spares. */
-static dsm_status prepare_claims(dsm_call *call, const dsm_sync *sync, const put_place *place) {
-  uint64_t claims;
+/* The chain of items comes first, because blocks that are no longer needed become its spares. */
+dsm_status dsm__queue_prepare_claims(dsm_call *call, const dsm_sync *sync) {
+  uint64_t head, tail, claims;
   dsm_sync_slot_shm *slot;
-  DSM_TRY(dsm__queue_last(call, sync, place->head, place->tail, &slot));
+  DSM_TRY(read_ends(call, sync, &head, &tail));
+  DSM_TRY(dsm__queue_last(call, sync, head, tail, &slot));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_CLAIMS], &claims));
   return claims ? DSM_OK : dsm__queue_claims_add(call, sync);
 }
 
+static const dsm_sync_rank PLAIN = {{0, 0}, 0};
+
+static dsm_status put_into_tree(dsm_call *call, const dsm_sync *sync, dsm_ranked_item item,
+                                const dsm_sync_rank *rank, uint32_t *waiters) {
+  if (item.length > DSM_SYNC_SLOT_BYTES) return DSM_OVERFLOW;
+  DSM_TRY(dsm__queue_prepare_claims(call, sync));
+  DSM_TRY(dsm__ranked_make_key(call, sync, rank ? *rank : PLAIN, &item.key, waiters));
+  return dsm__ranked_add(call, sync, item, 0);
+}
+
 static dsm_status put_locked(dsm_call *call, const dsm_sync *sync, uint8_t codec, const void *bytes,
-                             uint32_t length, bool *more) {
+                             uint32_t length, const dsm_sync_rank *rank, bool *more,
+                             uint32_t *waiters) {
   dsm_atomic_u64 *words = sync->record->far_words;
   uint64_t end, extra;
   put_place place;
   DSM_TRY(find_place(call, sync, false, &place));
+  *more = place.more;
+  if (DSM_UNLIKELY(rank || place.ranked)) {
+    dsm_ranked_item item = {.bytes = bytes, .length = length, .codec = codec};
+    return put_into_tree(call, sync, item, rank, waiters);
+  }
   uint64_t tail = place.tail;
-  if (DSM_UNLIKELY(codec == DSM_SYNC_REFERENCE)) DSM_TRY(prepare_claims(call, sync, &place));
+  if (DSM_UNLIKELY(codec == DSM_SYNC_REFERENCE)) DSM_TRY(dsm__queue_prepare_claims(call, sync));
   DSM_TRY(dsm__queue_read(call, sync, &words[DSM__QUEUE_EXTRA_PUT], &extra));
   DSM_TRY(dsm__queue_item_write(call, sync, place.head, tail, codec, bytes, length, &end));
   DSM_CRASH_POINT("sync.queue.filled");
   dsm_sync_set(call->space, &words[DSM__QUEUE_TAIL], end);
-  *more = place.more;
   if (((end - tail) & POSITION_MASK) == 1) return DSM_OK;
   DSM_CRASH_POINT("sync.queue.committed");
   dsm_sync_set(call->space, &words[DSM__QUEUE_EXTRA_PUT], extra + end - tail - 1);
   return dsm__queue_follow_tail(call, sync, end);
 }
 
-dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t codec,
-                              const void *bytes, uint32_t length, bool *more) {
+dsm_status dsm_sync_queue_put_ranked(dsm_call *call, const dsm_sync *sync, uint8_t codec,
+                                     const void *bytes, uint32_t length, const dsm_sync_rank *rank,
+                                     bool *more) {
   DSM_ASSERT(length <= (dsm__queue_acknowledges(sync) ? DSM_SYNC_SLOT_BYTES : DSM_SYNC_ITEM_BYTES));
+  uint32_t waiters = 1;
   dsm_sync_await_pause(call->space, sync);
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = put_locked(call, sync, codec, bytes, length, more);
+  dsm_status status = put_locked(call, sync, codec, bytes, length, rank, more, &waiters);
   dsm_lock_drop(&sync->record->lock);
-  if (status == DSM_OK) dsm_sync_wake(sync, 0, 1);
+  if (status == DSM_OK && waiters) dsm_sync_wake(sync, 0, waiters);
   return status;
+}
+
+dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t codec,
+                              const void *bytes, uint32_t length, bool *more) {
+  return dsm_sync_queue_put_ranked(call, sync, codec, bytes, length, NULL, more);
 }
 
 static dsm_status reserve_locked(dsm_call *call, const dsm_sync *sync, const void *bytes,
@@ -192,7 +228,7 @@ static dsm_status reserve_locked(dsm_call *call, const dsm_sync *sync, const voi
   DSM_TRY(dsm__queue_find_abandoned(call, sync, out));
   if (out->is_dropped) return DSM_OK;
   DSM_TRY(find_place(call, sync, false, &place));
-  DSM_TRY(prepare_claims(call, sync, &place));
+  DSM_TRY(dsm__queue_prepare_claims(call, sync));
   out->more = place.more;
   return dsm__queue_reserve(call, sync, bytes, length, out);
 }
@@ -207,10 +243,16 @@ dsm_status dsm_sync_queue_reserve(dsm_call *call, const dsm_sync *sync, const vo
 }
 
 static dsm_status put_reserved_locked(dsm_call *call, const dsm_sync *sync,
-                                      const dsm_sync_item *reservation) {
+                                      const dsm_sync_item *reservation, const dsm_sync_rank *rank,
+                                      uint32_t *waiters) {
   uint64_t end;
   put_place place;
   DSM_TRY(find_place(call, sync, true, &place));
+  if (rank || place.ranked) {
+    dsm_sync_key key;
+    DSM_TRY(dsm__ranked_make_key(call, sync, rank ? *rank : PLAIN, &key, waiters));
+    return dsm__queue_rank_claim(call, sync, reservation->claim, reservation->receipt, key);
+  }
   DSM_TRY(dsm__queue_item_write(call, sync, place.head, place.tail, DSM_SYNC_REFERENCE,
                                 reservation->bytes, reservation->length, &end));
   DSM_TRY(dsm__queue_begin_put(call, sync, reservation, place.tail));
@@ -221,28 +263,32 @@ static dsm_status put_reserved_locked(dsm_call *call, const dsm_sync *sync,
 }
 
 dsm_status dsm_sync_queue_put_reserved(dsm_call *call, const dsm_sync *sync,
-                                       const dsm_sync_item *reservation) {
+                                       const dsm_sync_item *reservation,
+                                       const dsm_sync_rank *rank) {
+  uint32_t waiters = 1;
   dsm_sync_await_pause(call->space, sync);
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = put_reserved_locked(call, sync, reservation);
+  dsm_status status = put_reserved_locked(call, sync, reservation, rank, &waiters);
   dsm_lock_drop(&sync->record->lock);
-  if (status == DSM_OK) dsm_sync_wake(sync, 0, 1);
+  if (status == DSM_OK && waiters) dsm_sync_wake(sync, 0, waiters);
   return status;
 }
 
 /* A corrupted item is skipped, so that it is reported once and the next ones can be taken. */
-static dsm_status take_next(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+static inline dsm_status take_next(dsm_call *call, const dsm_sync *sync, bool may_redeliver,
+                                   dsm_sync_item *out) {
   uint64_t head, tail, end, put, taken, again;
   DSM_TRY(read_ends(call, sync, &head, &tail));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_AGAIN], &again));
-  if (again || dsm__queue_acknowledges(sync)) return dsm__queue_take(call, sync, head, tail, out);
+  if ((again && may_redeliver) || dsm__queue_acknowledges(sync))
+    return dsm__queue_take(call, sync, head, tail, may_redeliver, out);
   if (head == tail) return DSM_RETRY;
   DSM_TRY(read_extras(call, sync, &put, &taken));
   dsm_status status = dsm__queue_item_read(call, sync, head, tail, out, &end);
   if (end == head) return status;
   DSM_CRASH_POINT("sync.queue.copied");
   if (status == DSM_OK && out->codec == DSM_SYNC_REFERENCE)
-    return dsm__queue_take(call, sync, head, tail, out);
+    return dsm__queue_take(call, sync, head, tail, false, out);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_HEAD], end);
   out->times = 1;
   out->more = end != tail;
@@ -255,15 +301,43 @@ static dsm_status take_next(dsm_call *call, const dsm_sync *sync, dsm_sync_item 
 
 static dsm_status count_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_queue_counts *out);
 
-static dsm_status get_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
-  uint64_t shutdown;
+/* Takes the item with the lowest priority. Among equals, an item that awaits redelivery is the
+ * oldest, and a ranked one is the newest. */
+static dsm_status take_lowest(dsm_call *call, const dsm_sync *sync, bool ignores_delays,
+                              dsm_sync_item *out) {
+  uint64_t head, tail, again;
+  dsm_sync_priority bound = PLAIN.priority;
+  DSM_TRY(read_ends(call, sync, &head, &tail));
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_AGAIN], &again));
+  if (again) DSM_TRY(dsm__queue_again_priority(call, sync, &bound));
+  bool may_redeliver = head == tail || dsm_sync_priority_compare(bound, PLAIN.priority) <= 0;
+  if (!may_redeliver) bound = PLAIN.priority;
+  int64_t now = ignores_delays ? DSM_SYNC_NEVER - 1 : (int64_t)dsm_os_monotonic_ns();
+  dsm_status status = dsm__ranked_take(call, sync, now, again || head != tail ? &bound : NULL, out);
+  if (status == DSM_RETRY) status = take_next(call, sync, may_redeliver, out);
+  DSM_TRY(dsm__ranked_earliest(call, sync, &out->due_ns));
+  out->more = again || head != tail || out->due_ns <= now;
+  return status;
+}
+
+static dsm_status get_locked(dsm_call *call, const dsm_sync *sync, bool ignores_delays,
+                             dsm_sync_item *out) {
+  uint64_t shutdown, tree;
   dsm_sync_queue_counts counts;
   DSM_TRY(dsm__queue_find_abandoned(call, sync, out));
   if (DSM_UNLIKELY(out->is_dropped)) return DSM_OK;
   DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
   out->is_dropped = shutdown & DSM__QUEUE_IMMEDIATE;
-  dsm_status status = take_next(call, sync, out);
-  if (DSM_LIKELY(!shutdown) || status != DSM_RETRY) return status;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_TREE, &tree));
+  out->due_ns = DSM_SYNC_NEVER;
+  dsm_status status = DSM_UNLIKELY(tree)
+                          ? take_lowest(call, sync, ignores_delays || out->is_dropped, out)
+                          : take_next(call, sync, true, out);
+  if (DSM_LIKELY(!shutdown) || out->due_ns != DSM_SYNC_NEVER) return status;
+  if (status != DSM_RETRY) { /* other consumers may have waited for the last delayed item */
+    if (tree) dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
+    return status;
+  }
   if (dsm__queue_acknowledges(sync) && !out->is_dropped) { /* a taken item may still return */
     DSM_TRY(count_locked(call, sync, &counts));
     if (counts.unfinished) return DSM_RETRY;
@@ -282,13 +356,22 @@ bool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync) {
   return false;
 }
 
-dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+static dsm_status get(dsm_call *call, const dsm_sync *sync, bool ignores_delays,
+                      dsm_sync_item *out) {
   dsm_sync_await_pause(call->space, sync);
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = get_locked(call, sync, out);
+  dsm_status status = get_locked(call, sync, ignores_delays, out);
   dsm_lock_drop(&sync->record->lock);
   if (status == DSM_OK || status == DSM_CORRUPT) dsm_sync_wake(sync, 1, 1);
   return status;
+}
+
+dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+  return get(call, sync, false, out);
+}
+
+dsm_status dsm_sync_queue_get_early(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+  return get(call, sync, true, out);
 }
 
 /* Without acknowledgement: the items that were put, and are neither done nor dropped. */
@@ -305,14 +388,17 @@ static dsm_status count_not_done(dsm_call *call, const dsm_sync *sync, uint64_t 
 }
 
 static dsm_status count_locked(dsm_call *call, const dsm_sync *sync, dsm_sync_queue_counts *out) {
-  uint64_t head, tail, again, inside, abandoned, shutdown;
+  uint64_t head, tail, again, inside, ranked, abandoned, shutdown;
   DSM_TRY(read_ends(call, sync, &head, &tail));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &out->claimed));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_AGAIN], &again));
-  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_RESERVED, &out->reserved));
-  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_ABANDONED, &abandoned));
+  DSM_TRY(dsm__queue_count_reserved(call, sync, &out->reserved, &abandoned));
   DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown));
   DSM_TRY(dsm__queue_length(call, sync, head, tail, &inside));
+  DSM_TRY(dsm__ranked_count(call, sync, &ranked));
+  out->due_ns = DSM_SYNC_NEVER;
+  if (ranked) DSM_TRY(dsm__ranked_earliest(call, sync, &out->due_ns));
+  inside += ranked;
   out->waiting = inside + again;
   if (shutdown & DSM__QUEUE_IMMEDIATE) out->waiting = 0;
   if (!dsm__queue_acknowledges(sync)) return count_not_done(call, sync, &out->unfinished);

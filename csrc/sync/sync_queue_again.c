@@ -1,4 +1,4 @@
-/* Items that await redelivery, in their original order.
+/* Items that await redelivery, by priority and then in their original order.
  *
  * Their claims form a pairing heap (Fredman, Sedgewick, Sleator and Tarjan, 1986). An insertion
  * costs one comparison, and removing the first item costs about log n. The heap and its size are
@@ -25,11 +25,16 @@ static dsm_status join(dsm_call *call, const dsm_sync *sync, uint32_t one, uint3
   DSM_TRY(at(call, sync, other, &below));
   DSM_TRY(dsm__queue_read(call, sync, &above->position, &position));
   DSM_TRY(dsm__queue_read(call, sync, &below->position, &later));
-  if (((later - position) & DSM_SEAL_VALUE_MASK) > DSM_SEAL_VALUE_MASK / 2)
-    return join(call, sync, other, one, first);
-  DSM_TRY(dsm__queue_read(call, sync, &above->child, &child));
-  dsm_sync_set(call->space, &below->next, child);
-  dsm_sync_set(call->space, &above->child, other);
+  int order = dsm_sync_priority_compare(above->priority, below->priority);
+  bool is_reversed = order ? order > 0
+                     : later == position
+                         ? below->turn < above->turn
+                         : ((later - position) & DSM_SEAL_VALUE_MASK) > DSM_SEAL_VALUE_MASK / 2;
+  dsm_sync_claim_shm *parent = is_reversed ? below : above;
+  *first = is_reversed ? other : one;
+  DSM_TRY(dsm__queue_read(call, sync, &parent->child, &child));
+  dsm_sync_set(call->space, &(is_reversed ? above : below)->next, child);
+  dsm_sync_set(call->space, &parent->child, is_reversed ? one : other);
   return DSM_OK;
 }
 
@@ -41,6 +46,15 @@ dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t c
   dsm_sync_set(call->space, &dsm__queue_claim(call->space, claim)->child, 0);
   DSM_TRY(join(call, sync, (uint32_t)first, claim, &joined));
   dsm_sync_set(call->space, again, joined);
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_again_priority(dsm_call *call, const dsm_sync *sync, dsm_sync_priority *out) {
+  dsm_sync_claim_shm *claim;
+  uint64_t first;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_FIRST_AGAIN], &first));
+  DSM_TRY(at(call, sync, (uint32_t)first, &claim));
+  *out = claim->priority;
   return DSM_OK;
 }
 

@@ -138,6 +138,21 @@ static dsm_status grow(dsm_call *call, const dsm_sync *sync, uint64_t items, uin
   return DSM_OK;
 }
 
+dsm_status dsm__queue_block_take(dsm_call *call, const dsm_sync *sync, uint64_t items,
+                                 uint32_t *block) {
+  uint64_t last;
+  DSM_TRY(take_spare(call, sync, block));
+  if (*block) return DSM_OK;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_LAST], &last));
+  DSM_TRY(grow(call, sync, items, 0, (uint32_t)(last >> TURN_BITS), block));
+  return take_spare(call, sync, block);
+}
+
+dsm_status dsm__queue_block_release(dsm_call *call, const dsm_sync *sync, uint32_t block) {
+  DSM_TRY(keep(call, sync, block));
+  return trim(call, sync);
+}
+
 static dsm_status append(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                          uint64_t *end) {
   const dsm_space *space = call->space;
@@ -204,16 +219,19 @@ dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t p
 dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync) {
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
-  uint64_t first, last, claims, note, spares = 0;
-  uint32_t next = 0;
+  uint64_t first, last, claims, tree, note, spares = 0;
+  uint32_t next = 0, nodes = 0;
   DSM_TRY(dsm__queue_read(call, sync, &record->words[DSM__QUEUE_FIRST], &first));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_LAST], &last));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_CLAIMS], &claims));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_NOTE], &note));
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_TREE, &tree));
+  if (tree) DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)tree, &nodes));
   if (last == 0) dsm_sync_set(space, &record->far_words[DSM__QUEUE_LAST], last = first);
   if (last) DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)(last >> TURN_BITS), &next));
   uint64_t block = note >> 8;
-  bool chained = block == first >> TURN_BITS || block == next || block == claims;
+  bool chained = block == first >> TURN_BITS || block == next || block == claims || block == tree ||
+                 block == nodes;
   for (uint64_t i = 0; i < (note & 255) && !chained; i++)
     if (dsm_sync_block_ours(space, sync, (uint32_t)(block + i)))
       dsm_sync_block_drop(space, sync, (uint32_t)(block + i));
@@ -232,9 +250,11 @@ static dsm_status free_chain(dsm_call *call, const dsm_sync *sync, uint32_t bloc
 }
 
 dsm_status dsm__sync_queue_free(dsm_call *call, const dsm_sync *sync) {
-  uint64_t first, claims;
+  uint64_t first, claims, tree;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FIRST], &first));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_CLAIMS], &claims));
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_TREE, &tree));
+  DSM_TRY(free_chain(call, sync, (uint32_t)tree));
   DSM_TRY(free_chain(call, sync, (uint32_t)(first >> TURN_BITS)));
   return free_chain(call, sync, (uint32_t)claims);
 }

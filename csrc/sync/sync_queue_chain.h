@@ -7,7 +7,7 @@
  *      during repair
  *   I  blocks after the last are spares for future items. A queue keeps as many as its items fill,
  *      or 8 if it is short, so that a fluctuating queue rarely allocates memory
- *   I  blocks of claims, with 55 each, form a separate chain. Its first block exists before any
+ *   I  blocks of claims, with 51 each, form a separate chain. Its first block exists before any
  *      item needs a claim, so items can be taken even when memory is exhausted. The others are
  *      freed once no claim is in use
  */
@@ -22,8 +22,8 @@
 #define DSM__QUEUE_HEAD 0  /* record words, which consumers write */
 #define DSM__QUEUE_TAKEN 1 /* derived: claims in use */
 #define DSM__QUEUE_AGAIN 2 /* derived: claims whose item awaits redelivery */
-#define DSM__QUEUE_DONE 3
-#define DSM__QUEUE_FREE 4 /* derived: first free claim, or 0; its `position` links the next */
+#define DSM__QUEUE_DONE 3  /* calls of task_done, less the ranked items that were put */
+#define DSM__QUEUE_FREE 4  /* derived: first free claim, or 0; its `position` links the next */
 #define DSM__QUEUE_FIRST 5
 #define DSM__QUEUE_TAIL 0 /* far words, which producers write */
 #define DSM__QUEUE_LAST 1
@@ -34,11 +34,12 @@
 #define DSM__QUEUE_EXTRA_PUT 6   /* derived: continuation slots before the tail */
 #define DSM__QUEUE_EXTRA_TAKEN 7 /* derived: continuation slots before the head */
 #define DSM__QUEUE_SHUTDOWN 0    /* rare words; 0, or dropped items 42 | immediate 1 | 1 */
-#define DSM__QUEUE_RESERVED 1    /* derived: reservations of live producers */
-#define DSM__QUEUE_ABANDONED 2   /* derived: abandoned claims */
+#define DSM__QUEUE_RESERVED 1    /* derived: abandoned claims 22 | live reservations 22 */
+#define DSM__QUEUE_TREE 2        /* the block with the header of the ranked items, or 0 */
 
 #define DSM__QUEUE_IMMEDIATE 2u
 #define DSM__QUEUE_DROPPED_SHIFT 2
+#define DSM__QUEUE_ABANDONED_SHIFT 22
 
 #define DSM__QUEUE_WIDE_BITS 8u   /* log2 of a slot's size */
 #define DSM__QUEUE_NARROW_BITS 6u /* the same for a slot with a shorter `bytes` */
@@ -91,6 +92,14 @@ static inline dsm_status dsm__queue_read_rare(dsm_call *call, const dsm_sync *sy
   return dsm__queue_read(call, sync, &sync->record->rare_words[word], value);
 }
 
+static inline dsm_status dsm__queue_count_reserved(dsm_call *call, const dsm_sync *sync,
+                                                   uint64_t *reserved, uint64_t *abandoned) {
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_RESERVED, reserved));
+  *abandoned = *reserved >> DSM__QUEUE_ABANDONED_SHIFT;
+  *reserved &= (1u << DSM__QUEUE_ABANDONED_SHIFT) - 1;
+  return DSM_OK;
+}
+
 /* Fills one slot. If `continued`, it must be full. */
 void dsm__queue_slot_write(const dsm_space *space, const dsm_sync *sync, dsm_sync_slot_shm *slot,
                            uint64_t position, uint8_t codec, const void *bytes, uint32_t size,
@@ -132,20 +141,42 @@ dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t p
 /* After a death: frees the blocks that are in no chain, and recounts the spare blocks. */
 dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync);
 
+/* These two lend the spares to another chain, and need the chain of items. The first notes the
+ * block, and allocates more spares for a queue with many `items`. The caller links the block and
+ * clears the note. The second takes a block that the caller has noted and unlinked. */
+dsm_status dsm__queue_block_take(dsm_call *call, const dsm_sync *sync, uint64_t items,
+                                 uint32_t *block);
+dsm_status dsm__queue_block_release(dsm_call *call, const dsm_sync *sync, uint32_t block);
+
 /* Advances *claim to the next claim. 0 stands for both the start and the end. */
 dsm_status dsm__queue_claim_next(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
 /* Adds a block of free claims. */
 dsm_status dsm__queue_claims_add(dsm_call *call, const dsm_sync *sync);
+/* Creates both chains, so that a reference or a ranked item is deliverable even if memory is
+ * exhausted by then (I-9). */
+dsm_status dsm__queue_prepare_claims(dsm_call *call, const dsm_sync *sync);
 /* Call this when no claim is in use. All blocks of claims except one become spares. */
 dsm_status dsm__queue_claims_release(dsm_call *call, const dsm_sync *sync, bool *released);
 
 /* Add an item to the redelivery heap, and remove the first one. The caller updates their count. */
 dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t claim);
 dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
+/* The priority of the first one. The heap must not be empty. */
+dsm_status dsm__queue_again_priority(dsm_call *call, const dsm_sync *sync, dsm_sync_priority *out);
 
+/* The state of a claim that this process takes. */
+uint64_t dsm__queue_taken_state(const dsm_space *space, uint64_t before);
 /* Takes the next item into a claim. The lock must be held, as for all functions below. */
 dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
-                           dsm_sync_item *out);
+                           bool may_redeliver, dsm_sync_item *out);
+/* Finds the first free claim, which stays in the list until the caller takes it. */
+dsm_status dsm__queue_next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
+/* Frees a claim with one store, and leaves the derived words to the caller. */
+dsm_status dsm__queue_mark_free(dsm_call *call, const dsm_sync *sync, uint32_t claim);
+/* Turns the item of a claim into a ranked one. A taken item retains its priority.
+ * Fails as dsm__queue_complete and dsm__ranked_add do. */
+dsm_status dsm__queue_rank_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                                 uint64_t receipt, dsm_sync_key key);
 /* Takes a claim as the reservation of a reference. */
 dsm_status dsm__queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
                               uint32_t length, dsm_sync_item *out);

@@ -5,7 +5,7 @@
 #include "sync_kind.h"
 #include "sync_pause.h"
 #include "sync_queue.h"
-#include "sync_queue_chain.h"
+#include "sync_queue_ranked.h"
 
 #define STATE_MASK 3u
 #define PARTICIPANT_SHIFT 2
@@ -21,7 +21,7 @@ static uint64_t serial_of(uint64_t state) {
 
 /* A free claim keeps its serial and each delivery increments it, so that old receipts are
  * rejected. */
-static uint64_t taken_state(const dsm_space *space, uint64_t before) {
+uint64_t dsm__queue_taken_state(const dsm_space *space, uint64_t before) {
   dsm_sync_party self = dsm_sync_party_self(space);
   return ((serial_of(before) + 1) & SERIAL_MASK) << DSM__CLAIM_SERIAL_SHIFT |
          (uint64_t)(self >> DSM_SYNC_SLOT_BITS & INCARNATION_MASK) << INCARNATION_SHIFT |
@@ -62,8 +62,8 @@ static dsm_status add(dsm_call *call, const dsm_sync *sync, unsigned word, int64
 static dsm_status count_reservation(dsm_call *call, const dsm_sync *sync, uint64_t state,
                                     int64_t difference) {
   if (!is_reservation(state)) return DSM_OK;
-  unsigned word = is_abandoned(state) ? DSM__QUEUE_ABANDONED : DSM__QUEUE_RESERVED;
-  return add_to(call, sync, &sync->record->rare_words[word], difference);
+  if (is_abandoned(state)) difference *= 1 << DSM__QUEUE_ABANDONED_SHIFT;
+  return add_to(call, sync, &sync->record->rare_words[DSM__QUEUE_RESERVED], difference);
 }
 
 static dsm_status free_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim, uint64_t state) {
@@ -77,9 +77,22 @@ static dsm_status free_claim(dsm_call *call, const dsm_sync *sync, uint32_t clai
   return DSM_OK;
 }
 
-/* Rebuilds the list of free claims if any were released. */
+dsm_status dsm__queue_mark_free(dsm_call *call, const dsm_sync *sync, uint32_t claim) {
+  uint64_t state;
+  if (!dsm_sync_block_ours(call->space, sync, claim >> DSM__CLAIM_BITS))
+    return dsm_sync_fail_corrupt(call, sync, "a delivery entry of the queue is corrupt");
+  dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
+  DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
+  dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_FREE));
+  return DSM_OK;
+}
+
+/* Frees the memory that only claims need, and rebuilds the list of free ones if it has to. */
 static dsm_status none_taken(dsm_call *call, const dsm_sync *sync) {
   bool released;
+  uint64_t tree;
+  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_TREE, &tree));
+  if (DSM_UNLIKELY(tree)) DSM_TRY(dsm__ranked_compact(call, sync));
   DSM_TRY(dsm__queue_claims_release(call, sync, &released));
   return released ? dsm__queue_count_claims(call, sync) : DSM_OK;
 }
@@ -129,25 +142,21 @@ dsm_status dsm__queue_count_claims(dsm_call *call, const dsm_sync *sync) {
   }
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_TAKEN], taken);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_AGAIN], again);
-  dsm_sync_set(call->space, &sync->record->rare_words[DSM__QUEUE_RESERVED], reserved);
-  dsm_sync_set(call->space, &sync->record->rare_words[DSM__QUEUE_ABANDONED], abandoned);
+  dsm_sync_set(call->space, &sync->record->rare_words[DSM__QUEUE_RESERVED],
+               abandoned << DSM__QUEUE_ABANDONED_SHIFT | reserved);
   return taken ? DSM_OK : none_taken(call, sync);
 }
 
 dsm_status dsm__queue_free_claims(dsm_call *call, const dsm_sync *sync) {
-  uint64_t state;
   uint32_t claim = 0;
   for (;;) {
     DSM_TRY(dsm__queue_claim_next(call, sync, &claim));
     if (claim == 0) return dsm__queue_count_claims(call, sync);
-    dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
-    DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
-    dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_FREE));
+    DSM_TRY(dsm__queue_mark_free(call, sync, claim));
   }
 }
 
-/* The first free claim, which stays in the list until the item is taken. */
-static dsm_status next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim) {
+dsm_status dsm__queue_next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim) {
   uint64_t first;
   const dsm_atomic_u64 *word = &sync->record->words[DSM__QUEUE_FREE];
   DSM_TRY(dsm__queue_read(call, sync, word, &first));
@@ -175,7 +184,7 @@ static dsm_status deliver_again(dsm_call *call, const dsm_sync *sync, dsm_sync_i
   out->times = (uint32_t)(times < TIMES_MAX ? times + 1 : times);
   dsm_sync_set(call->space, &claim->times, out->times);
   DSM_CRASH_POINT("sync.queue.again");
-  out->receipt = taken_state(call->space, state);
+  out->receipt = dsm__queue_taken_state(call->space, state);
   if (status == DSM_OK)
     dsm_sync_set(call->space, &claim->state, out->receipt);
   else
@@ -191,7 +200,7 @@ static dsm_status deliver_first(dsm_call *call, const dsm_sync *sync, uint64_t h
   dsm_space *space = call->space;
   uint64_t state, word, next;
   dsm_sync_slot_shm *slot;
-  DSM_TRY(next_free(call, sync, &out->claim));
+  DSM_TRY(dsm__queue_next_free(call, sync, &out->claim));
   DSM_TRY(dsm__queue_first(call, sync, head, &slot));
   dsm_status status = dsm__queue_slot_read(call, sync, slot, head, out);
   if (status != DSM_OK) {
@@ -208,7 +217,9 @@ static dsm_status deliver_first(dsm_call *call, const dsm_sync *sync, uint64_t h
   dsm_sync_set(space, &copy->head, word);
   dsm_sync_set(space, &claim->position, head);
   dsm_sync_set(space, &claim->times, 1);
-  out->receipt = taken_state(space, state);
+  claim->priority = (dsm_sync_priority){0, 0};
+  claim->turn = 0;
+  out->receipt = dsm__queue_taken_state(space, state);
   out->times = 1;
   DSM_CRASH_POINT("sync.queue.placed");
   /* The count must never be too low, because reapers use it to decide whether to search. */
@@ -222,11 +233,11 @@ static dsm_status deliver_first(dsm_call *call, const dsm_sync *sync, uint64_t h
 }
 
 dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
-                           dsm_sync_item *out) {
+                           bool may_redeliver, dsm_sync_item *out) {
   uint64_t again;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_AGAIN], &again));
   dsm_status status = DSM_RETRY;
-  if (again)
+  if (again && may_redeliver)
     status = deliver_again(call, sync, out);
   else if (head != tail)
     status = deliver_first(call, sync, head, out);
@@ -245,19 +256,11 @@ static dsm_status check_receipt(dsm_call *call, const dsm_sync *sync, uint32_t c
                   state, receipt);
 }
 
-dsm_status dsm__queue_complete(dsm_call *call, const dsm_sync *sync, uint32_t claim,
-                               uint64_t receipt, bool done) {
+/* Frees a claim whose receipt was checked, and updates the derived words. */
+static dsm_status end_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                            uint64_t receipt) {
   uint64_t taken;
-  DSM_TRY(check_receipt(call, sync, claim, receipt));
   DSM_TRY(count_reservation(call, sync, receipt, -1));
-  if (!done) {
-    uint64_t state = released_state(receipt, true);
-    dsm_sync_set(call->space, &dsm__queue_claim(call->space, claim)->state, state);
-    DSM_CRASH_POINT("sync.queue.completed");
-    if (is_reservation(state)) return count_reservation(call, sync, state, 1);
-    DSM_TRY(dsm__queue_again_add(call, sync, claim));
-    return add(call, sync, DSM__QUEUE_AGAIN, 1);
-  }
   DSM_TRY(free_claim(call, sync, claim, receipt));
   DSM_CRASH_POINT("sync.queue.completed");
   DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, -1));
@@ -265,11 +268,40 @@ dsm_status dsm__queue_complete(dsm_call *call, const dsm_sync *sync, uint32_t cl
   return taken ? DSM_OK : none_taken(call, sync);
 }
 
+dsm_status dsm__queue_complete(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                               uint64_t receipt, bool done) {
+  DSM_TRY(check_receipt(call, sync, claim, receipt));
+  if (done) return end_claim(call, sync, claim, receipt);
+  DSM_TRY(count_reservation(call, sync, receipt, -1));
+  uint64_t state = released_state(receipt, true);
+  dsm_sync_set(call->space, &dsm__queue_claim(call->space, claim)->state, state);
+  DSM_CRASH_POINT("sync.queue.completed");
+  if (is_reservation(state)) return count_reservation(call, sync, state, 1);
+  DSM_TRY(dsm__queue_again_add(call, sync, claim));
+  return add(call, sync, DSM__QUEUE_AGAIN, 1);
+}
+
+dsm_status dsm__queue_rank_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                                 uint64_t receipt, dsm_sync_key key) {
+  dsm_sync_item copy;
+  uint64_t position, times;
+  DSM_TRY(check_receipt(call, sync, claim, receipt));
+  const dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
+  DSM_TRY(dsm__queue_read(call, sync, &at->position, &position));
+  DSM_TRY(dsm__queue_read(call, sync, &at->times, &times));
+  DSM_TRY(
+      dsm__queue_slot_read(call, sync, dsm__queue_claim_slot(call->space, claim), position, &copy));
+  if (!is_reservation(receipt)) key.priority = at->priority;
+  dsm_ranked_item item = {key, copy.bytes, copy.length, (uint32_t)times, copy.codec};
+  DSM_TRY(dsm__ranked_add(call, sync, item, claim));
+  return end_claim(call, sync, claim, receipt);
+}
+
 dsm_status dsm__queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
                               uint32_t length, dsm_sync_item *out) {
   dsm_space *space = call->space;
   uint64_t state, next;
-  DSM_TRY(next_free(call, sync, &out->claim));
+  DSM_TRY(dsm__queue_next_free(call, sync, &out->claim));
   dsm_sync_claim_shm *claim = dsm__queue_claim(space, out->claim);
   DSM_TRY(dsm__queue_read(call, sync, &claim->state, &state));
   DSM_TRY(dsm__queue_read(call, sync, &claim->position, &next));
@@ -280,7 +312,7 @@ dsm_status dsm__queue_reserve(dsm_call *call, const dsm_sync *sync, const void *
   memcpy(out->bytes, bytes, length);
   out->length = length;
   out->codec = DSM_SYNC_REFERENCE;
-  out->receipt = taken_state(space, state) | DSM__CLAIM_RESERVED;
+  out->receipt = dsm__queue_taken_state(space, state) | DSM__CLAIM_RESERVED;
   DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, 1));
   DSM_CRASH_POINT("sync.queue.reserving");
   dsm_sync_set(space, &claim->state, out->receipt);
@@ -300,10 +332,10 @@ dsm_status dsm__queue_begin_put(dsm_call *call, const dsm_sync *sync,
 
 /* A corrupt claim is reported once, as a corrupt item is. */
 dsm_status dsm__queue_find_abandoned(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
-  uint64_t abandoned, position;
+  uint64_t reserved, abandoned, position;
   out->is_dropped = false;
   out->claim = 0;
-  DSM_TRY(dsm__queue_read_rare(call, sync, DSM__QUEUE_ABANDONED, &abandoned));
+  DSM_TRY(dsm__queue_count_reserved(call, sync, &reserved, &abandoned));
   if (DSM_LIKELY(abandoned == 0)) return DSM_OK;
   do {
     DSM_TRY(dsm__queue_claim_next(call, sync, &out->claim));
@@ -344,6 +376,24 @@ dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint
 dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                   uint64_t receipt) {
   return complete(call, sync, claim, receipt, false);
+}
+
+dsm_status dsm_sync_queue_postpone(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                                   uint64_t receipt, int64_t delay_ns) {
+  DSM_ASSERT(dsm__queue_acknowledges(sync) && !is_reservation(receipt));
+  bool is_dropping = false;
+  uint32_t waiters = 0;
+  dsm_sync_await_pause(call->space, sync);
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_sync_key key;
+  dsm_status status =
+      dsm__ranked_make_key(call, sync, (dsm_sync_rank){.delay_ns = delay_ns}, &key, &waiters);
+  if (status == DSM_OK) status = dsm_sync_queue_is_dropping(call, sync, &is_dropping);
+  if (status == DSM_OK) status = dsm__queue_rank_claim(call, sync, claim, receipt, key);
+  dsm_lock_drop(&sync->record->lock);
+  if (status == DSM_OK && waiters) dsm_sync_wake(sync, 0, waiters);
+  if (status == DSM_OK && is_dropping) dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE); /* it is done */
+  return status;
 }
 
 static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) {

@@ -226,6 +226,7 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
     uint64_t head = dsm_sync_get(space, &words[DSM__QUEUE_HEAD], &ok);
     return !ok || !word_equals(space, &sync->record->far_words[DSM__QUEUE_TAIL], head) ||
            !word_equals(space, &words[DSM__QUEUE_TAKEN], 0) ||
+           !word_equals(space, &sync->record->rare_words[DSM__QUEUE_TREE], 0) ||
            !word_equals(space, &sync->record->rare_words[DSM__QUEUE_SHUTDOWN], 0);
   }
   case DSM_SYNC_CHANNEL:

@@ -28,8 +28,8 @@ void dsm__sync_semaphore_init(const dsm_space *space, const dsm_sync *sync) {
 }
 
 static dsm_status read_cell(dsm_call *call, const dsm_sync *sync, uint32_t index, uint64_t *cell) {
-  return dsm_sync_read(call, sync, cell_of(sync, index),
-                       "a process's permit count is corrupt", cell);
+  return dsm_sync_read(call, sync, cell_of(sync, index), "a process's permit count is corrupt",
+                       cell);
 }
 
 typedef struct semaphore_total {

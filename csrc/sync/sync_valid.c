@@ -5,7 +5,7 @@
 #include "sync_condition.h"
 #include "sync_kind.h"
 #include "sync_limit.h"
-#include "sync_queue_chain.h"
+#include "sync_queue_ranked.h"
 #include "sync_semaphore.h"
 
 #define ITEMS_AT_ONCE 4096u /* items per hold of the lock: a few hundred microseconds */
@@ -48,6 +48,7 @@ typedef struct progress {
   uint64_t next, end;
   uint32_t block;
   bool started;
+  dsm_ranked_pass ranked;
 } progress;
 
 /* Returns DSM_RETRY if items remain, so that others can use the queue in between. */
@@ -58,7 +59,11 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
   uint64_t slots = (tail - head) & DSM_SEAL_VALUE_MASK;
-  if (!at->started) *at = (progress){.next = head, .end = tail, .started = true};
+  if (!at->started)
+    *at = (progress){.next = head,
+                     .end = tail,
+                     .started = true,
+                     .ranked = {.end = UINT64_MAX, .budget = ITEMS_AT_ONCE}};
   /* The block is still valid as long as the item before `next` is in the queue. */
   if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= slots) {
     at->next = head;
@@ -72,6 +77,7 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
     DSM_TRY(dsm__queue_slot_read(call, sync, slot, at->next, &item));
     at->next = (at->next + 1) & DSM_SEAL_VALUE_MASK;
   }
+  DSM_TRY(dsm__ranked_walk(call, sync, &at->ranked));
   return check_claims(call, sync);
 }
 

@@ -35,7 +35,11 @@ async def give_way() -> None:
 
 
 async def until(
-    watch: Watch, attempt: Callable[[], object], deadline: float, line: Hashable = None
+    watch: Watch,
+    attempt: Callable[[], object],
+    deadline: float,
+    line: Hashable = None,
+    retry_after: Callable[[], float] | None = None,
 ) -> bool:
     """Call `attempt` after each change until it returns true. Return False after the deadline.
 
@@ -44,13 +48,15 @@ async def until(
         attempt: Tries the operation without waiting. It runs as a step (stalls.pyx).
         deadline: A time of `time.monotonic`, or infinity.
         line: Tasks of one loop that pass the same name attempt one at a time, oldest first.
+        retry_after: Returns the seconds after which an attempt may succeed without a change.
     """
     with TaskWait(watch, line) as wait:
         while True:
             try:
-                if wait.arm() and call_step(None, attempt):
+                is_first = wait.arm()
+                if is_first and call_step(None, attempt):
                     return True
-                pause = math.inf
+                pause = call_step(None, retry_after) if is_first and retry_after else math.inf
             except StalledError:
                 pause = STALL_POLL_S
             left = deadline - time.monotonic()

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, SupportsFloat, TypeVar
 
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.per_process import PerProcess
@@ -44,6 +44,13 @@ else:
     Item = TypeVar("Item")
 
 
+def _refuse_order(action: str, name: str, argument: str) -> UsageError:
+    return UsageError(
+        f"cannot {action} queue {name!r} with a {argument}: a queue in etcd is only first in, "
+        f"first out; omit `{argument}`, or use the queue of a cluster"
+    )
+
+
 class EtcdDelivery(Delivery[Item]):
     """The `Delivery` of an item from a queue in etcd. Created by `EtcdQueue.take`."""
 
@@ -66,6 +73,9 @@ class EtcdDelivery(Delivery[Item]):
         except BaseException:  # a `with` block or `task_done` cannot try again
             self._store.release_later(self._etcd_claim)
             raise
+
+    def _postpone(self, delay: Duration) -> None:
+        raise _refuse_order("requeue an item of", self._queue.name, "delay")
 
     def _abandon(self) -> None:
         # A finalizer can interrupt a request on this thread's connection, so it must send none.
@@ -98,7 +108,11 @@ class EtcdQueue(Generic[Item]):
 
     # ---- putting -------------------------------------------------------------------------------
 
-    def _prepare_put(self, item: Item) -> partial[QueueState | None]:
+    def _prepare_put(
+        self, item: Item, priority: SupportsFloat, delay: Duration | None
+    ) -> partial[QueueState | None]:
+        if priority != 0 or delay is not None:
+            raise _refuse_order("put into", self.name, "priority" if delay is None else "delay")
         data = encode_item(self.name, item, self._application._allow_pickle)
         return partial(self._store.append, data, self._initial_maxsize, self.acknowledge)
 
@@ -108,7 +122,15 @@ class EtcdQueue(Generic[Item]):
                 f"cannot put into queue {self.name!r}: it is full (maxsize={refusal.maxsize})"
             )
 
-    def put(self, item: Item, block: bool = True, timeout: Duration | None = None) -> None:
+    def put(
+        self,
+        item: Item,
+        block: bool = True,
+        timeout: Duration | None = None,
+        *,
+        priority: SupportsFloat = 0,
+        delay: Duration | None = None,
+    ) -> None:
         """Append an item to the queue.
 
         Args:
@@ -116,22 +138,37 @@ class EtcdQueue(Generic[Item]):
                 `?allow_pickle=true` in the application's URL.
             block: Whether to wait while the queue is full.
             timeout: Seconds to wait. None waits without a limit.
+            priority: Must be 0, because only the queues of one machine have priorities.
+            delay: Must be None, for the same reason.
 
         Raises:
+            UsageError: If a priority or a delay is given.
             QueueFullError: If the queue stayed full. This is a `queue.Full`.
             LimitError: If the item is larger than 1 MiB.
             ValueTypeError: If the item needs pickle, and that is not allowed.
         """
-        deadline, attempt = _parse_deadline(block, timeout), self._prepare_put(item)
+        deadline, attempt = (
+            _parse_deadline(block, timeout),
+            self._prepare_put(item, priority, delay),
+        )
         self._check_put(self._watchers.get().wait(QueueState.has_space, attempt, deadline))
 
-    def put_nowait(self, item: Item) -> None:
+    def put_nowait(
+        self, item: Item, *, priority: SupportsFloat = 0, delay: Duration | None = None
+    ) -> None:
         """Append an item, or raise `QueueFullError` at once if the queue is full."""
-        self.put(item, False)
+        self.put(item, False, priority=priority, delay=delay)
 
-    async def put_async(self, item: Item, timeout: Duration | None = None) -> None:
+    async def put_async(
+        self,
+        item: Item,
+        timeout: Duration | None = None,
+        *,
+        priority: SupportsFloat = 0,
+        delay: Duration | None = None,
+    ) -> None:
         """Append an item like `put`, without blocking the event loop."""
-        deadline, attempt = deadline_after(timeout), self._prepare_put(item)
+        deadline, attempt = deadline_after(timeout), self._prepare_put(item, priority, delay)
         watcher = self._watchers.get()
         with self._application._fences.get().share_with_calls():
             self._check_put(await watcher.wait_async(QueueState.has_space, attempt, deadline))

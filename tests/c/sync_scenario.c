@@ -62,6 +62,15 @@ static void act_acquire(sync_world *world) {
   must(dsm_sync_semaphore_try(&world->victim.call, &world->sync, &left) == DSM_OK, "acquired");
 }
 
+static void act_borrow(sync_world *world) {
+  uint32_t left;
+  must(dsm_sync_semaphore_borrow(&world->victim.call, &world->sync, &left) == DSM_OK, "borrowed");
+}
+
+static void act_return(sync_world *world) {
+  must(dsm_sync_semaphore_return(&world->victim.call, &world->sync) == DSM_OK, "returned");
+}
+
 static void act_release_more(sync_world *world) {
   must(dsm_sync_semaphore_release(&world->victim.call, &world->sync, 3) == DSM_OK, "released");
 }
@@ -100,6 +109,11 @@ static void act_exit_normally(sync_world *world) {
 static void verify_exited(sync_world *world, fixture *by, const char *last) {
   bool before = is(last, "lock.taken") || is(last, "sync.semaphore.reaped");
   must(drain(world, by) == (before ? 2 : 1), "the permit is consumed, unless the kill came first");
+}
+
+static void act_borrow_and_exit(sync_world *world) {
+  act_borrow(world);
+  act_exit_normally(world);
 }
 
 static void act_lower_limit(sync_world *world) {
@@ -279,7 +293,7 @@ static void prepare_next_block(sync_world *world) {
 /* Two blocks of claims are in use, by items that the owner has taken. */
 static void prepare_full_claims(sync_world *world) {
   sync_scenario_run_as(world->owner_pid);
-  for (uint32_t i = 0; i < 110; i++) {
+  for (uint32_t i = 0; i < SCENARIO_CLAIMS; i++) {
     must(put(world, &world->owner, 0) == DSM_OK, "there is room");
     must(dsm_sync_queue_get(&world->owner.call, &world->sync, &world->open_items[i]) == DSM_OK,
          "got");
@@ -289,7 +303,7 @@ static void prepare_full_claims(sync_world *world) {
 
 static void prepare_last_claim(sync_world *world) {
   prepare_full_claims(world);
-  for (uint32_t i = 1; i < 110; i++)
+  for (uint32_t i = 1; i < SCENARIO_CLAIMS; i++)
     must(acknowledge(world, &world->owner, &world->open_items[i]) == DSM_OK, "acknowledged");
 }
 
@@ -449,7 +463,8 @@ static void verify_all_there(sync_world *world, fixture *by, const char *last) {
 }
 
 static void verify_open_claims(sync_world *world, fixture *by, const char *last) {
-  for (uint32_t i = 0; i < 110; i++) acknowledge(world, by, &world->open_items[i]); /* or it was */
+  for (uint32_t i = 0; i < SCENARIO_CLAIMS; i++)
+    acknowledge(world, by, &world->open_items[i]); /* or it was */
   verify_all_there(world, by, last);
 }
 
@@ -464,7 +479,7 @@ static dsm_status reserve(sync_world *world, fixture *by, uint8_t number, dsm_sy
 static void put_reference(sync_world *world, fixture *by, uint8_t number) {
   dsm_sync_item reservation;
   must(reserve(world, by, number, &reservation) == DSM_OK && !reservation.is_dropped, "reserved");
-  must(dsm_sync_queue_put_reserved(&by->call, &world->sync, &reservation) == DSM_OK, "put");
+  must(dsm_sync_queue_put_reserved(&by->call, &world->sync, &reservation, NULL) == DSM_OK, "put");
 }
 
 static void act_reserve(sync_world *world) {
@@ -480,8 +495,8 @@ static void prepare_reservation(sync_world *world) {
 }
 
 static void act_put_reserved(sync_world *world) {
-  must(dsm_sync_queue_put_reserved(&world->victim.call, &world->sync, &world->open_items[0]) ==
-           DSM_OK,
+  must(dsm_sync_queue_put_reserved(&world->victim.call, &world->sync, &world->open_items[0],
+                                   NULL) == DSM_OK,
        "put");
 }
 
@@ -589,6 +604,8 @@ const sync_scenario sync_scenarios[] = {
     SCENARIO("signal is consumed", SEMAPHORE, 2, 0, prepare_signaling, act_acquire,
              verify_signal_consumed),
     SCENARIO("holder exits", SEMAPHORE, 2, 0, act_acquire, act_exit_normally, verify_exited),
+    SCENARIO("borrower exits", SEMAPHORE, 2, 0, NULL, act_borrow_and_exit, verify_two_permits),
+    SCENARIO("loan is returned", SEMAPHORE, 2, 0, act_borrow, act_return, verify_two_permits),
     SCENARIO("last party arrives", BARRIER, 2, 0, prepare_first_arrives, act_arrive, verify_passed),
     SCENARIO("last party acts", BARRIER, 2, 0, prepare_first_arrives, act_begin, verify_not_passed),
     SCENARIO("its action is done", BARRIER, 2, 0, prepare_first_arrives, act_begin_and_pass,

@@ -7,17 +7,18 @@
 #define DSM_TESTS_SYNC_SCENARIO_H
 
 #include "../../csrc/sync/sync.h"
-#include "../../csrc/sync/sync_queue.h"
+#include "../../csrc/sync/sync_queue_chain.h"
 #include "fixture.h"
 
 #define SCENARIO_ITEMS 3u
+#define SCENARIO_CLAIMS (2 * DSM__CLAIMS_PER_BLOCK)
 
 typedef struct sync_world {
   fixture owner, victim, first, second;
   uint32_t owner_pid, victim_pid, first_pid, second_pid;
   dsm_sync sync;   /* valid in every process, because all map at the same address */
   uint32_t number; /* an entry or a generation that the scenario remembers */
-  dsm_sync_item open_items[110];
+  dsm_sync_item open_items[SCENARIO_CLAIMS];
 } sync_world;
 
 typedef struct sync_scenario {

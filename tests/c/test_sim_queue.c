@@ -4,7 +4,8 @@
 #include <time.h>
 
 #include "../../csrc/mem/lock.h"
-#include "../../csrc/sync/sync_queue_chain.h"
+#include "../../csrc/sync/sync_queue_ranked.h"
+#include "../../csrc/sync/sync_valid.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "crash_scenario.h"
@@ -66,6 +67,60 @@ static void test_items_survive_a_lack_of_memory(void) {
     dsm_sim_refuse_after(UINT64_MAX);
     end();
   }
+}
+
+static dsm_status put_ranked(fixture *by, const dsm_sync *sync, uint32_t number) {
+  bool more;
+  dsm_sync_rank rank = {{-(double)number - 1, 0}, 0};
+  return dsm_sync_queue_put_ranked(&by->call, sync, 6, &number, 4, &rank, &more);
+}
+
+/* The same holds for ranked items, and each of them can also be postponed. */
+static void test_ranked_items_survive_a_lack_of_memory(void) {
+  for (uint32_t calls = 0; calls < 12; calls++) {
+    begin(20);
+    dsm_sim_process_run(owner_pid);
+    dsm_call *call = &owner.call;
+    dsm_sync sync = sync_scenario_open(&unbounded, &owner);
+    dsm_sync_item item;
+    uint32_t put = 0;
+    dsm_status status;
+    dsm_sim_refuse_after(calls);
+    while ((status = put_ranked(&owner, &sync, put)) == DSM_OK) put++;
+    CHECK_EQUAL(status, DSM_STORE_FULL);
+    CHECK(calls < 8 || put > DSM__NODES_PER_BLOCK);
+    CHECK_EQUAL(dsm_sync_valid(call, &sync), DSM_OK);
+    while (put--) {
+      CHECK_EQUAL(dsm_sync_queue_get(call, &sync, &item), DSM_OK);
+      CHECK_EQUAL(dsm_sync_queue_postpone(call, &sync, item.claim, item.receipt, 0), DSM_OK);
+      CHECK_EQUAL(dsm_sync_queue_get(call, &sync, &item), DSM_OK);
+      CHECK(memcmp(item.bytes, &put, 4) == 0 && item.times == 2);
+      CHECK_EQUAL(dsm_sync_queue_acknowledge(call, &sync, item.claim, item.receipt), DSM_OK);
+    }
+    CHECK_EQUAL(dsm_sync_queue_get(call, &sync, &item), DSM_RETRY);
+    dsm_sim_refuse_after(UINT64_MAX);
+    end();
+  }
+}
+
+/* A ranked item with a flipped bit is reported once, also after its node has moved. */
+static void test_corrupted_ranked_item(void) {
+  begin(21);
+  dsm_sim_process_run(owner_pid);
+  dsm_call *call = &owner.call;
+  dsm_sync sync = sync_scenario_open(&unbounded, &owner);
+  dsm_sync_item item;
+  dsm_queue_tree tree;
+  const uint32_t numbers[] = {2, 0, 1};
+  for (int i = 0; i < 3; i++) CHECK_EQUAL(put_ranked(&owner, &sync, numbers[i]), DSM_OK);
+  CHECK_EQUAL(dsm__tree_open(call, &sync, &tree), DSM_OK);
+  dsm__tree_node(&tree, dsm__tree_first_due(&tree, DSM_SYNC_NEVER - 1) + 2)->slot.bytes[0] ^= 8;
+  CHECK_EQUAL(dsm_sync_valid(call, &sync), DSM_CORRUPT);
+  CHECK(dsm_sync_queue_get(call, &sync, &item) == DSM_OK && item.bytes[0] == 2);
+  CHECK_EQUAL(dsm_sync_queue_get(call, &sync, &item), DSM_CORRUPT);
+  CHECK(dsm_sync_queue_get(call, &sync, &item) == DSM_OK && item.bytes[0] == 0);
+  CHECK_EQUAL(dsm_sync_valid(call, &sync), DSM_OK);
+  end();
 }
 
 /* Takes and acknowledges `count` items, which must be in order. Returns the elapsed time. */
@@ -221,6 +276,8 @@ int main(void) {
     test_emptied_queues_release_their_pages(bytes);
   test_kill_leaves_no_borrowed_block();
   test_items_survive_a_lack_of_memory();
+  test_ranked_items_survive_a_lack_of_memory();
+  test_corrupted_ranked_item();
   test_corrupted_long_item();
   test_many_are_delivered_again();
   test_a_stopped_process_does_not_block_leaving();

@@ -64,6 +64,22 @@ def test_counters_and_queues_lack_no_member(both):
         remote.shutdown()
 
 
+def test_queue_in_etcd_refuses_priorities_and_delays(both):
+    jobs = both["etcd"].queue("ordered", acknowledge=True)
+    for arguments in ({"priority": 1}, {"delay": 1}):
+        for put in (jobs.put, jobs.put_nowait):
+            with pytest.raises(dsm.UsageError, match="only first in, first out"):
+                put("refused", **arguments)
+        with pytest.raises(dsm.UsageError, match="only first in, first out"):
+            asyncio.run(jobs.put_async("refused", **arguments))
+    jobs.put("job", priority=0)
+    delivery = jobs.take()
+    with pytest.raises(dsm.UsageError, match="with a delay"):
+        delivery.nack(delay=0)
+    delivery.ack()
+    assert (delivery.item, jobs.unfinished_tasks) == ("job", 0)
+
+
 def test_other_members_of_a_cluster_name_an_alternative(both):
     shop = both["etcd"]
     missing = set(list_public(both["local"])) - set(dir(shop))

@@ -1,6 +1,6 @@
 # Kills at every instruction of the release build, and damaged segments under the sanitizers.
 #   make put     every instruction of put and delete: part of `make test`
-#   make quick   the other changes, the calls of caches and hash tables, and a few thousand corruptions: `make kill`
+#   make quick   the other changes, the calls of caches, hash tables and queues, and a few thousand corruptions: `make kill`
 #   make run-step ARGS=...   one program with any arguments, for the parts of `make crash`
 # Leaves nothing in /dev/shm and no process.
 
@@ -21,8 +21,8 @@ CORRUPTION := corruption_main.c corruption_cases.c corruption_trial.c corruption
 CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))
 WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 
-.PHONY: all put rest cache hashtable corruption quick run-step run-step_cache run-step_hashtable run-corruption clean
-all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/step_hashtable $(BUILD)/corruption
+.PHONY: all put rest cache hashtable queue corruption quick run-step run-step_cache run-step_hashtable run-corruption clean
+all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/step_hashtable $(BUILD)/step_queue $(BUILD)/corruption
 
 # step <program> <arguments>: builds and runs it, or says why this machine cannot. DSM_MUST_STEP
 # makes the latter a failure.
@@ -41,13 +41,16 @@ cache: $(BUILD)/can_step
 hashtable: $(BUILD)/can_step
 	$(call step,step_hashtable)
 
+queue: $(BUILD)/can_step
+	$(call step,step_queue)
+
 # A fixed seed, so that a failure repeats. `make crash` draws a new one.
 # The single trial corrupts a region tag beside an unfinished insertion, and lists the keys.
 corruption: $(BUILD)/corruption
 	$(BUILD)/corruption --only 23960 --seed 2693359917
 	$(BUILD)/corruption --count 5000 --seed 56919748
 
-quick: rest cache hashtable corruption
+quick: rest cache hashtable queue corruption
 
 run-step run-step_cache run-step_hashtable: run-%: $(BUILD)/can_step
 	$(call step,$*,$(ARGS))
@@ -67,7 +70,7 @@ $(BUILD)/step: $(STEP) $(wildcard *.h) $(CORE_RELEASE)
 	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(STEP) $(CORE_RELEASE) -o $@ -lpthread -lm
 
-$(BUILD)/step_cache: step_cache.c trace.c snapshot.c $(wildcard *.h) $(CORE_RELEASE)
+$(BUILD)/step_cache $(BUILD)/step_queue: $(BUILD)/%: %.c trace.c snapshot.c $(wildcard *.h) $(CORE_RELEASE)
 	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(filter %.c,$^) $(CORE_RELEASE) -o $@ -lpthread -lm
 

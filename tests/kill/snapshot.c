@@ -203,6 +203,10 @@ static unsigned reap(dsm_lock_shm *lock, uint32_t thread) {
   return 1;
 }
 
+void outside_reap_lock(const outside *self, uint64_t offset, uint32_t thread) {
+  reap((dsm_lock_shm *)(void *)(self->segment[0].base + offset), thread);
+}
+
 unsigned outside_reap(const outside *self, uint32_t thread, const dsm_layout *layout,
                       uint32_t stripe_count) {
   uint8_t *base = self->segment[0].base;

@@ -54,5 +54,7 @@ void outside_rename(const outside *self);
 /* Emulates the kernel's walk of a dead thread's robust list: marks its locks as "owner died". */
 unsigned outside_reap(const outside *self, uint32_t thread, const dsm_layout *layout,
                       uint32_t stripe_count);
+/* Does that for one other lock, at an offset in the control segment. */
+void outside_reap_lock(const outside *self, uint64_t offset, uint32_t thread);
 
 #endif

@@ -31,8 +31,6 @@
 #define NEW_KEY CAPACITY
 #define PLAIN_KEYS 12u /* enough for a table outside the stripe copy */
 #define PLAIN_BYTES_MAX 4400u
-#define FUTEX_OWNER_DIED 0x40000000u
-#define FUTEX_THREAD_MASK 0x3fffffffu
 #define REQUIRE(condition)                                                                         \
   do {                                                                                             \
     if (!(condition)) return #condition;                                                           \
@@ -353,8 +351,7 @@ static unsigned run(const scenario *plan) {
     snapshot_lay(&child.shadow, &copy);
     outside_rename(&copy);
     outside_reap(&copy, (uint32_t)child.child, layout, STRIPES);
-    uint32_t *futex = (uint32_t *)(void *)(copy.segment[0].base + lock);
-    if ((*futex & FUTEX_THREAD_MASK) == (uint32_t)child.child) *futex = FUTEX_OWNER_DIED;
+    outside_reap_lock(&copy, lock, (uint32_t)child.child);
     if (dsm_cluster_attach(copy_name, -1, &survivor, &fault) != DSM_OK) give_up("cannot attach");
     dsm_call own = dsm_call_make(&survivor->space, 1000);
     bool finished = false;

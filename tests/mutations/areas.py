@@ -76,7 +76,12 @@ AREAS = {
     "mailboxes": ("c/test_sim_mailbox",),
     "transport": ("c/test_call_queue", "c/test_fifo", "c/test_crash_blocks"),
     "scheduler": ("tasks/scheduling/test_attempts.py", "tasks/scheduling/test_task_machine.py"),
-    "queues": ("c/test_sim_queue", "c/test_sim_sync", "store/sync/test_queue.py"),
+    "queues": (
+        "c/test_sim_queue",
+        "c/test_sim_sync",
+        "store/sync/test_queue.py",
+        "store/sync/test_queue_order.py",
+    ),
     "listeners": ("store/sync/test_event_loops.py", "store/regions/test_key_wait.py"),
     "channels": ("c/test_sim_channel", "store/sync/test_channels.py"),
     "key_locks": (

@@ -84,7 +84,7 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
     def _free(owner: Owner, name: str) -> None:
         queues.Queue(owner.region._handle, name, 0, False).delete()
 
-    def put(self, item: Any, block: bool = True, timeout: Duration | None = None) -> None:
+    def put(self, item: Any, block: bool = True, timeout: Duration | None = None) -> None:  # type: ignore[override]
         tickets = _Item()
         owner = tickets.owner = self._owner
         owner.check()
@@ -104,6 +104,9 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
             for ticket in tickets:
                 os.close(ticket.detach())
             raise
+
+    def put_nowait(self, item: Any) -> None:  # type: ignore[override]
+        self.put(item, False)
 
     def get(self, block: bool = True, timeout: Duration | None = None) -> Any:
         try:

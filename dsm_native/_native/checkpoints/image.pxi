@@ -1,10 +1,11 @@
 # Part of checkpoint.pyx: captures the image of counters, atomic arrays and queues
 # (csrc/sync/sync_image.h), and recreates them from a saved one, whose every field is checked.
 cimport cython
+from cpython.mem cimport PyMem_Calloc, PyMem_Free
 from dsm_native._native.core cimport int64_t, uint8_t, uint16_t
 from dsm_native._native.primitives.sync cimport (
     DSM_SYNC_ATOMIC, DSM_SYNC_COUNTER, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, dsm_sync,
-    dsm_sync_counter_exchange, dsm_sync_kind, dsm_sync_open, dsm_sync_request,
+    dsm_sync_counter_exchange, dsm_sync_kind, dsm_sync_open, dsm_sync_priority, dsm_sync_request,
 )
 from libc.string cimport memcpy, memset
 
@@ -27,6 +28,11 @@ cdef extern from "sync/sync_names.h" nogil:
 
 cdef extern from "sync/sync_image.h" nogil:
     const uint64_t DSM_SEAL_VALUE_MASK, DSM_SYNCS_MAX, DSM_REPLICAS_MAX
+    const int64_t DSM_SYNC_DELAY_NS_MAX
+    ctypedef struct dsm_sync_key:
+        dsm_sync_priority priority
+        int64_t due_ns
+        uint64_t serial
     ctypedef struct dsm_image_entry:
         uint64_t bytes
         uint64_t identity
@@ -42,6 +48,7 @@ cdef extern from "sync/sync_image.h" nogil:
     ctypedef struct dsm_image_cursor:
         uint64_t identity
         uint64_t position
+        uint64_t revision
     ctypedef struct dsm_image_part:
         uint8_t *bytes
         uint64_t used
@@ -53,10 +60,14 @@ cdef extern from "sync/sync_image.h" nogil:
     void dsm_sync_image_free(dsm_sync_image *image) noexcept
     dsm_status dsm_sync_image_put(dsm_call *call, const dsm_sync *sync, const dsm_image_item *item,
                                   const uint8_t *bytes) noexcept
+    dsm_status dsm_sync_image_put_ranked(dsm_call *call, const dsm_sync *sync,
+                                         const dsm_image_item *item, const uint8_t *bytes,
+                                         dsm_sync_key key, bint was_taken) noexcept
     dsm_status dsm_sync_image_finish_queue(dsm_call *call, const dsm_sync *sync,
                                            uint64_t maxsize) noexcept
 
 cdef object CURSOR = struct.Struct("<QQQ")  # record, identity, position
+cdef object REVISION = 1 << 32  # added to the record of a second cursor, which has the revision
 
 
 def read_name_salt(Handle handle):
@@ -89,7 +100,9 @@ cdef class Image:
         self.raw.cursors = <dsm_image_cursor *>&memory[0]
         for record, identity, position in CURSOR.iter_unpack(cursors):
             if record < DSM_SYNCS_MAX:
-                self.raw.cursors[record] = dsm_image_cursor(identity, position)
+                self.raw.cursors[record] = dsm_image_cursor(identity, position, 0)
+            elif 0 <= record - REVISION < DSM_SYNCS_MAX:
+                self.raw.cursors[record - REVISION].revision = position
 
     def __dealloc__(self):
         dsm_sync_image_free(&self.raw)
@@ -120,8 +133,13 @@ cdef class Image:
         """Return the `cursors` for an image that continues this one."""
         cdef dsm_image_cursor *cursors = self.raw.cursors
         cdef uint32_t at
-        return b"".join([CURSOR.pack(at, cursors[at].identity, cursors[at].position)
-                         for at in range(self.raw.records) if cursors and cursors[at].identity])
+        rows = []
+        for at in range(self.raw.records if cursors else 0):
+            if cursors[at].identity:
+                rows.append(CURSOR.pack(at, cursors[at].identity, cursors[at].position))
+            if cursors[at].revision:
+                rows.append(CURSOR.pack(at + REVISION, cursors[at].identity, cursors[at].revision))
+        return b"".join(rows)
 
 
 @cython.internal
@@ -149,10 +167,30 @@ cdef class Reader:
         return self.take(item.bytes)
 
 
+cdef const uint8_t *split_key(dsm_image_item *item, const uint8_t *data,
+                              dsm_sync_key *key) except NULL:
+    # Removes the key from the bytes of a ranked item, and returns the rest. Other items get zeros.
+    memset(key, 0, sizeof(dsm_sync_key))
+    if item.slots:
+        return data
+    if item.bytes < sizeof(dsm_sync_key):
+        raise CorruptError("the priority of a saved queue item is truncated")
+    memcpy(key, data, sizeof(dsm_sync_key))
+    item.bytes -= sizeof(dsm_sync_key)
+    return data + sizeof(dsm_sync_key)
+
+
 @cython.internal
 cdef class LoadingQueue:
     cdef dsm_sync sync
     cdef uint64_t maxsize, next, tail  # the positions are those in the saved queue
+    cdef uint64_t node_count
+    cdef const uint8_t **nodes  # the newest copy of each ranked item that waits
+    cdef Reader taken
+    cdef list ranked_taken  # the offsets of the taken items that have a priority, in order
+
+    def __dealloc__(self):
+        PyMem_Free(self.nodes)
 
 
 cdef class ImageLoader:
@@ -182,7 +220,7 @@ cdef class ImageLoader:
             memcpy(request.settings, entry.words, sizeof(entry.words))
             request.heap_bytes = entry.bytes
         elif kind == DSM_SYNC_QUEUE:
-            request.settings[1] = entry.words[1] != 0
+            request.settings[1] = entry.words[1] & 1
             request.settings[2] = entry.words[4]
             if entry.words[4] > DSM_REPLICAS_MAX:
                 raise CorruptError("a saved queue has an invalid replication factor")
@@ -216,37 +254,56 @@ cdef class ImageLoader:
             dsm_sync_counter_exchange(&sync, <int64_t>entry.words[0])
             dsm_sync_close(call.raw.space, sync.index)
 
-    def load_queues(self, table, item_parts):
-        """Create and fill the queues. `item_parts` has the items of each file, oldest first."""
+    def load_queues(self, table, item_parts, shift_ns):
+        """Create and fill the queues. `item_parts` has the items of each file, oldest first.
+
+        `shift_ns` turns a saved due time into one of the present clock.
+        """
         cdef Call call = Call(self.handle)
         cdef Reader reader = Reader(table)
         cdef dsm_image_entry entry
         cdef LoadingQueue queue
+        item_parts = list(item_parts)
+        cdef uint64_t nodes_left = sum(map(len, item_parts)) // sizeof(dsm_image_item)
         while reader.at < reader.end:
             taken = reader.take_entry(&entry)
             queue = self.queues[entry.identity] = LoadingQueue()
             queue.maxsize, queue.next, queue.tail = entry.words[0], entry.words[2], entry.words[3]
+            queue.node_count, queue.taken = entry.words[1] >> 1, Reader(taken[:entry.bytes])
+            if queue.node_count > nodes_left:
+                raise CorruptError("items of a saved queue are missing")
+            nodes_left -= queue.node_count
+            queue.nodes = <const uint8_t **>PyMem_Calloc(queue.node_count, sizeof(void *))
+            if queue.nodes == NULL:
+                raise MemoryError()
             self.create(call, DSM_SYNC_QUEUE, &entry, &queue.sync)
-            self.put_taken(call, queue, Reader(taken[:entry.bytes]))
+            self.put_taken(call, queue)
         for part in item_parts:
             self.put_waiting(call, Reader(part))
         for queue in self.queues.values():
             if queue.next != queue.tail:
                 raise CorruptError("items of a saved queue are missing")
+            self.put_ranked(call, queue, shift_ns)
             call.check(dsm_sync_image_finish_queue(&call.raw, &queue.sync, queue.maxsize),
                        "restore")
             dsm_sync_close(call.raw.space, queue.sync.index)
 
-    cdef put_taken(self, Call call, LoadingQueue queue, Reader reader):
+    cdef put_taken(self, Call call, LoadingQueue queue):
         cdef dsm_image_item item
-        order = []
+        cdef dsm_sync_key key
+        cdef Reader reader = queue.taken
+        order, queue.ranked_taken = [], []
         while reader.at < reader.end:
             start = reader.at
-            reader.take_item(&item)
-            order.append(((item.position - queue.next) & DSM_SEAL_VALUE_MASK, start))
-        for _, offset in sorted(order):
+            split_key(&item, reader.take_item(&item), &key)
+            order.append(((item.position - queue.next) & DSM_SEAL_VALUE_MASK, key.serial, start))
+        for _, _, offset in sorted(order):
             reader.at = offset
-            self.put(call, queue, &item, reader.take_item(&item))
+            data = split_key(&item, reader.take_item(&item), &key)
+            if key.priority.high != 0:
+                queue.ranked_taken.append(offset)
+            else:
+                self.put(call, queue, &item, data)
 
     cdef put_waiting(self, Call call, Reader reader):
         cdef dsm_image_item item
@@ -254,14 +311,46 @@ cdef class ImageLoader:
         while reader.at < reader.end:
             data = reader.take_item(&item)
             queue = self.queues.get(item.identity)
-            if queue is not None and item.position == queue.next != queue.tail:
+            if queue is None:
+                continue
+            if item.slots == 0:
+                if item.position < queue.node_count:
+                    queue.nodes[item.position] = data - sizeof(item)
+            elif item.position == queue.next != queue.tail:
                 self.put(call, queue, &item, data)
                 queue.next = (queue.next + item.slots) & DSM_SEAL_VALUE_MASK
 
+    cdef put_ranked(self, Call call, LoadingQueue queue, object shift_ns):
+        cdef dsm_image_item item
+        cdef dsm_sync_key key
+        cdef uint64_t index
+        cdef int64_t limit = DSM_SYNC_DELAY_NS_MAX
+        for index in range(queue.node_count):
+            if queue.nodes[index] == NULL:
+                raise CorruptError("items of a saved queue are missing")
+            memcpy(&item, queue.nodes[index], sizeof(item))
+            data = split_key(&item, queue.nodes[index] + sizeof(item), &key)
+            key.due_ns = max(-limit, min(<object>key.due_ns + shift_ns, limit))
+            if self.adopt(&item, data):
+                call.check(dsm_sync_image_put_ranked(&call.raw, &queue.sync, &item, data, key,
+                                                     False), "restore")
+        for offset in reversed(queue.ranked_taken):
+            queue.taken.at = offset
+            data = split_key(&item, queue.taken.take_item(&item), &key)
+            if self.adopt(&item, data):
+                call.check(dsm_sync_image_put_ranked(&call.raw, &queue.sync, &item, data, key,
+                                                     True), "restore")
+
+    cdef bint adopt(self, dsm_image_item *item, const uint8_t *data) except -1:
+        # Returns False for a large item whose consumer had finished, and deleted its object first.
+        if item.codec != DSM_SYNC_REFERENCE:
+            return True
+        key = data[:item.bytes]
+        if key not in self.orphans:
+            return False
+        self.orphans.remove(key)
+        return True
+
     cdef put(self, Call call, LoadingQueue queue, dsm_image_item *item, const uint8_t *data):
-        if item.codec == DSM_SYNC_REFERENCE:
-            key = data[:item.bytes]
-            if key not in self.orphans:  # its consumer had finished, and deleted the object first
-                return
-            self.orphans.remove(key)
-        call.check(dsm_sync_image_put(&call.raw, &queue.sync, item, data), "restore")
+        if self.adopt(item, data):
+            call.check(dsm_sync_image_put(&call.raw, &queue.sync, item, data), "restore")

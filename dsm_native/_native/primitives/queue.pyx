@@ -1,9 +1,10 @@
 # Encodes a queue's items and implements put and get. dsm_native._store.sync.queues adds the rest.
 #
 # Items use the codecs of region values. An item is stored in the queue's own slots if it fits:
-# DSM_SYNC_ITEM_BYTES, or one slot with acknowledgement. A larger item is an object in a hidden
-# region, and the queue holds its key. A producer reserves space for the key before it stores the
-# object, and a consumer claims the key before it reads the object (csrc/sync/sync_queue.h).
+# DSM_SYNC_ITEM_BYTES, or one slot with acknowledgement or among ranked items. A larger item is an
+# object in a hidden region, and the queue holds its key. A producer reserves space for the key
+# before it stores the object, and a consumer claims the key before it reads the object
+# (csrc/sync/sync_queue.h).
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
@@ -12,8 +13,9 @@ from dsm_native._native.values.codec cimport (
     CODEC_PICKLE, Encoded, decode_object, decode_plain, encode_key, encode_object, encode_plain,
 )
 from dsm_native._native.core cimport (
-    DSM_ANY_VERSION, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_key, dsm_os_monotonic_ns,
-    dsm_part, dsm_space, dsm_status, dsm_value, uint8_t, uint32_t, uint64_t,
+    DSM_ANY_VERSION, DSM_OK, DSM_OVERFLOW, DSM_RETRY, dsm_call, dsm_call_make, dsm_key,
+    dsm_os_monotonic_ns, dsm_part, dsm_space, dsm_status, dsm_value, int64_t, uint8_t, uint32_t,
+    uint64_t,
 )
 from dsm_native._native.cluster.handle cimport Handle
 from dsm_native._native.faults cimport raise_for
@@ -22,10 +24,11 @@ from dsm_native._native.values.record_codec cimport (
 )
 from dsm_native._native.regions.region cimport OP_PUT, Change, RegionCore, fill_parts
 from dsm_native._native.primitives.sync cimport (
-    Attempt, DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, SyncCore, core_ready,
-    dsm_sync, dsm_sync_item, dsm_sync_queue_acknowledge, dsm_sync_queue_count,
-    dsm_sync_queue_counts, dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_requeue,
-    dsm_sync_queue_put, dsm_sync_wake, seconds_of,
+    Attempt, DSM_SYNC_ITEM_BYTES, DSM_SYNC_NEVER, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, SyncCore,
+    core_ready, dsm_sync, dsm_sync_item, dsm_sync_priority, dsm_sync_queue_acknowledge,
+    dsm_sync_queue_count, dsm_sync_queue_counts, dsm_sync_queue_done, dsm_sync_queue_get,
+    dsm_sync_queue_put_ranked, dsm_sync_queue_requeue, dsm_sync_rank, dsm_sync_wake, seconds_of,
+    seconds_until,
 )
 from dsm_native._native.stalls cimport allow_stalls
 from libcpp cimport bool as cbool
@@ -42,6 +45,7 @@ from dsm_native.exceptions import (
 )
 
 include "backlog.pxi"
+include "ranks.pxi"
 include "../durations.pxi"
 include "../write_check.pxi"
 
@@ -56,7 +60,12 @@ cdef extern from "sync/sync_queue.h" nogil:
     dsm_status dsm_sync_queue_reserve(dsm_call *call, const dsm_sync *sync, const void *bytes,
                                       uint32_t length, dsm_sync_item *out) noexcept
     dsm_status dsm_sync_queue_put_reserved(dsm_call *call, const dsm_sync *sync,
-                                           const dsm_sync_item *reservation) noexcept
+                                           const dsm_sync_item *reservation,
+                                           const dsm_sync_rank *rank) noexcept
+    dsm_status dsm_sync_queue_get_early(dsm_call *call, const dsm_sync *sync,
+                                        dsm_sync_item *out) noexcept
+    dsm_status dsm_sync_queue_postpone(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                                       uint64_t receipt, int64_t delay_ns) noexcept
     dsm_status dsm_sync_queue_shut_down(dsm_call *call, const dsm_sync *sync,
                                         cbool immediate) noexcept
     dsm_status dsm_sync_queue_is_shut_down(dsm_call *call, const dsm_sync *sync,
@@ -90,6 +99,8 @@ cdef enum:
     SHUT_DOWN = 9
     COUNT = 10
     REAP = 11
+    GET_EARLY = 12
+    POSTPONE = 13
 
 cdef enum:
     ITEMS = 0  # consumers sleep on this word
@@ -142,16 +153,24 @@ cdef class QueueCore(SyncCore):
         cdef dsm_status status
         cdef dsm_sync_queue_counts counts
         if what.action == PUT:
-            status = dsm_sync_queue_put(call, &self.sync, what.codec, what.bytes, what.length,
-                                        &more)
+            status = dsm_sync_queue_put_ranked(call, &self.sync, what.codec, what.bytes,
+                                               what.length, what.rank, &more)
             what.number = more
-            return status
+            what.word = status != DSM_OVERFLOW
+            return status if what.word else DSM_OK
         if what.action == GET:
-            return dsm_sync_queue_get(call, &self.sync, what.item)
+            status = dsm_sync_queue_get(call, &self.sync, what.item)
+            if status == DSM_RETRY:
+                what.due_ns = what.item.due_ns
+            return status
         if what.action == ACKNOWLEDGE:
             return dsm_sync_queue_acknowledge(call, &self.sync, what.number, what.word)
         if what.action == REQUEUE:
             return dsm_sync_queue_requeue(call, &self.sync, what.number, what.word)
+        if what.action == POSTPONE:
+            return dsm_sync_queue_postpone(call, &self.sync, what.number, what.word, what.amount)
+        if what.action == GET_EARLY:
+            return dsm_sync_queue_get_early(call, &self.sync, what.item)
         if what.action == DONE:
             return dsm_sync_queue_done(call, &self.sync)
         if what.action == CHECK_SPACE:
@@ -163,7 +182,7 @@ cdef class QueueCore(SyncCore):
             what.number = status == DSM_OK and what.item.more
             return status
         if what.action == PUT_RESERVED:
-            return dsm_sync_queue_put_reserved(call, &self.sync, what.item)
+            return dsm_sync_queue_put_reserved(call, &self.sync, what.item, what.rank)
         if what.action == REAP:
             status = dsm_sync_queue_count(call, &self.sync, &counts)
             if status != DSM_OK or counts.claimed == 0:
@@ -175,6 +194,8 @@ cdef class QueueCore(SyncCore):
         if status == DSM_OK:
             what.word = counts.waiting
             what.amount = counts.unfinished
+            if what.action == COUNT:
+                what.due_ns = counts.due_ns
             what.number = <uint32_t>counts.reserved
             what.length = <uint32_t>counts.claimed
             if what.action == FINISHED and counts.unfinished:
@@ -183,14 +204,26 @@ cdef class QueueCore(SyncCore):
 
     # ---- putting --------------------------------------------------------------------------------
 
-    cdef int put_bytes(self, uint8_t codec, const void *data, uint32_t length,
-                       double limit) except -1:
+    cdef int put_bytes(self, uint8_t codec, const void *data, uint32_t length, double limit,
+                       const dsm_sync_rank *rank) except -1:
         cdef Attempt what
+        cdef dsm_part part
+        cdef dsm_value value
+        cdef uint64_t start
+        what.rank = rank
         what.action = PUT
         what.codec = codec
         what.bytes = data
         what.length = length
-        return 0 if self.try_once(&what) else self.await_space(&what, limit)
+        if not self.try_once(&what):
+            start = dsm_os_monotonic_ns()
+            self.await_space(&what, limit)
+            limit = remainder_of(limit, start)
+        if what.word:
+            return 0
+        part = dsm_part(data, length)  # it would join ranked items, and is too large for that
+        value = dsm_value(&part, 1, codec, length)
+        return self.put_large(&value, limit, rank)
 
     cdef int await_space(self, Attempt *what, double limit) except -1:
         # Repeats an attempt that has failed. The final one waits for the lock, because a held lock
@@ -223,46 +256,64 @@ cdef class QueueCore(SyncCore):
         """Raise as `put_nowait` would. It serves a caller that encodes the item itself."""
         self.wait_before_encoding(0)
 
-    def put(self, item, bint block=True, timeout=None):
-        """Append an item to the queue. The item is stored completely, or not at all.
+    def put(self, item, bint block=True, timeout=None, *, priority=0, delay=None):
+        """Add an item to the queue. The item is stored completely, or not at all.
 
         Args:
             item: Any value that a region accepts.
             block: Whether to wait while the queue is full.
             timeout: Seconds to wait. None waits without a limit.
+            priority: Any real number. The lowest leaves first, and equal ones in the order in which
+                they joined the queue.
+            delay: Seconds until the item joins the queue. Meanwhile it counts for `maxsize`,
+                `qsize`, `join` and `shutdown`.
 
         Raises:
+            UsageError: If `priority` is NaN, or `delay` is negative or not finite.
             QueueFullError: If the queue stayed full. This is a `queue.Full`.
             QueueShutDownError: If the queue was shut down.
             StoreFullError: If there is no memory for the item.
             LockTimeoutError: If a stopped process holds the queue's internal lock.
         """
+        self.put_item(item, limit_of(block, timeout), priority, delay)
+
+    def put_nowait(self, item, *, priority=0, delay=None):
+        """Add an item as `put` does, or raise `QueueFullError` at once if the queue is full."""
+        self.put_item(item, 0, priority, delay)
+
+    @cython.final
+    cdef inline int put_item(self, object item, double limit, object priority,
+                             object delay) except -1:
         cdef Encoded plain
         cdef dsm_value value
         cdef unsigned char record[RECORD_BYTES_MAX]
-        cdef double limit = limit_of(block, timeout)
+        cdef dsm_sync_rank parsed
+        cdef const dsm_sync_rank *rank = NULL
+        if (priority is not NO_PRIORITY or delay is not None) and parse_rank(priority, delay,
+                                                                             &parsed):
+            rank = &parsed
         check_write(core_ready(self))
         item = self.attach_session(item)
         keep = encode_plain(item, &plain)
         if keep is NotImplemented:
             plain.length = encode_record(item, record)
             if plain.length == 0:
-                self.put_object(item, limit)
-                return
+                return self.put_object(item, limit, rank)
             plain.codec = CODEC_PICKLE
             plain.parts[0] = dsm_part(&record[0], plain.length)
         if self.fits(plain.length):
-            self.put_bytes(plain.codec, plain.parts[0].bytes, <uint32_t>plain.length, limit)
+            self.put_bytes(plain.codec, plain.parts[0].bytes, <uint32_t>plain.length, limit, rank)
         else:
             value = dsm_value(&plain.parts[0], 1, plain.codec, plain.length)
-            self.put_large(&value, limit)
+            self.put_large(&value, limit, rank)
+        return 0
 
     cdef inline bint fits(self, uint64_t length) noexcept:
         if self.acknowledge:
             return length <= <uint64_t>DSM_SYNC_SLOT_BYTES
         return length <= <uint64_t>DSM_SYNC_ITEM_BYTES
 
-    cdef int put_object(self, object item, double limit) except -1:
+    cdef int put_object(self, object item, double limit, const dsm_sync_rank *rank) except -1:
         cdef dsm_value value
         cdef bytes data
         cdef list buffers
@@ -276,10 +327,10 @@ cdef class QueueCore(SyncCore):
             if self.fits(value.length):
                 data = b"".join(buffers)
                 return self.put_bytes(value.codec, PyBytes_AS_STRING(data),
-                                      <uint32_t>PyBytes_GET_SIZE(data), limit)
+                                      <uint32_t>PyBytes_GET_SIZE(data), limit, rank)
             value.parts = parts
             value.part_count = <uint32_t>len(buffers)
-            return self.put_large(&value, limit)
+            return self.put_large(&value, limit, rank)
         finally:
             PyMem_Free(parts)
 
@@ -305,7 +356,8 @@ cdef class QueueCore(SyncCore):
                 return 0
             self.drop(reservation)
 
-    cdef int put_large(self, const dsm_value *value, double limit) except -1:
+    cdef int put_large(self, const dsm_value *value, double limit,
+                       const dsm_sync_rank *rank) except -1:
         cdef RegionCore region = self.region()
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
@@ -325,6 +377,7 @@ cdef class QueueCore(SyncCore):
         change.condition.if_version = DSM_ANY_VERSION
         what.action = PUT_RESERVED
         what.item = &reservation
+        what.rank = rank
         self.reserve(key, limit, &reservation)
         try:
             region.change(&change, self.name, None)
@@ -459,7 +512,8 @@ cdef class QueueCore(SyncCore):
     cdef int await_item(self, Attempt *what, double limit) except -1:
         arrived = self.retry_until(what, ITEMS, limit) if limit else self.try_after_reaping(what)
         if not arrived and self.perform(what):
-            raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
+            state = "it is empty" if what.due_ns == DSM_SYNC_NEVER else "no item is due yet"
+            raise QueueEmptyError(f"cannot get from queue {self.name!r}: {state}")
         if what.item.more:
             dsm_sync_wake(&self.sync, ITEMS, 1)
         return 0
@@ -497,7 +551,7 @@ cdef class QueueCore(SyncCore):
         cdef Attempt what
         what.action = REAP  # a deleted queue may have no later call that would free them
         self.try_once(&what)
-        what.action = GET
+        what.action = GET_EARLY
         what.item = &item
         try:
             while self.try_once(&what):
@@ -539,6 +593,15 @@ cdef class QueueCore(SyncCore):
         what.action = ACKNOWLEDGE if done else REQUEUE
         what.number = claim
         what.word = receipt
+        self.perform(&what)
+
+    def _postpone(self, uint32_t claim, uint64_t receipt, delay):
+        """Requeue an item as if it were put with its priority and that delay."""
+        cdef Attempt what
+        what.action = POSTPONE
+        what.number = claim
+        what.word = receipt
+        what.amount = parse_delay(delay)
         self.perform(&what)
 
     def _next_open(self):
@@ -600,6 +663,13 @@ cdef class QueueCore(SyncCore):
         what.action = COUNT
         self.perform(&what)
         return what.word, what.amount
+
+    def _seconds_until_due(self):
+        """Return the time until the next delayed item is due, or infinity."""
+        cdef Attempt what
+        what.action = COUNT
+        self.perform(&what)
+        return seconds_until(what.due_ns)
 
     def _poll_briefly(self):
         """Spin for a few microseconds without the lock. Return whether an item was seen."""

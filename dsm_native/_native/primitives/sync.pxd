@@ -120,6 +120,13 @@ cdef extern from "sync/sync_condition.h" nogil:
 
 
 cdef extern from "sync/sync_queue.h" nogil:
+    const int64_t DSM_SYNC_NEVER
+    ctypedef struct dsm_sync_priority:
+        double high
+        double low
+    ctypedef struct dsm_sync_rank:
+        dsm_sync_priority priority
+        int64_t delay_ns
     ctypedef struct dsm_sync_item:
         uint8_t codec
         uint32_t length
@@ -129,17 +136,20 @@ cdef extern from "sync/sync_queue.h" nogil:
         cbool more
         cbool is_dropped
         uint64_t position
+        int64_t due_ns
         uint8_t bytes[7680]
     ctypedef struct dsm_sync_queue_counts:
         uint64_t waiting
         uint64_t unfinished
         uint64_t reserved
         uint64_t claimed
+        int64_t due_ns
     enum:
         DSM_SYNC_ITEM_BYTES
         DSM_SYNC_REFERENCE
-    dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t codec,
-                                  const void *bytes, uint32_t length, cbool *more) noexcept
+    dsm_status dsm_sync_queue_put_ranked(dsm_call *call, const dsm_sync *sync, uint8_t codec,
+                                         const void *bytes, uint32_t length,
+                                         const dsm_sync_rank *rank, cbool *more) noexcept
     dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync,
                                   dsm_sync_item *out) noexcept
     dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t claim,
@@ -161,11 +171,13 @@ cdef struct Attempt:
     uint32_t length
     uint8_t codec
     dsm_sync_item *item
+    const dsm_sync_rank *rank
+    int64_t due_ns  # a failed attempt may set the time at which the next can succeed unannounced
 
 
 cdef inline Attempt attempt_at(int action, uint32_t number) noexcept:
     return Attempt(action=action, number=number, word=0, amount=0, bytes=NULL, length=0, codec=0,
-                   item=NULL)
+                   item=NULL, rank=NULL, due_ns=0)
 
 
 # A process's handle on a synchronization record of any kind.
@@ -192,6 +204,7 @@ cdef class SyncCore:
 
 
 cdef double seconds_of(object timeout) except? -1
+cdef double seconds_until(int64_t due_ns) noexcept
 
 
 cdef inline int core_ready(SyncCore core) except -1:

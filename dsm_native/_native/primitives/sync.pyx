@@ -67,6 +67,12 @@ cdef double seconds_of(object timeout) except? -1:
     return seconds if seconds > 0 else 0
 
 
+cdef double seconds_until(int64_t due_ns) noexcept:
+    if due_ns == DSM_SYNC_NEVER:
+        return INFINITY
+    return max(0.0, (<double>due_ns - <double>dsm_os_monotonic_ns()) * 1e-9)
+
+
 KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "counter", "atomic",
          "seat", "channel")
 BINARY_SEMAPHORE = "binary semaphore"  # the kind in the handovers of a semaphore with one permit
@@ -381,19 +387,20 @@ cdef class SyncCore:
         # success.
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef uint32_t prepared
-        cdef double left = seconds
+        cdef double left = INFINITY
         core_ready(self)
         if seconds != 0 and (green_wait := greenlet_waits()) is not None:
             return retry_in_greenlet(self, green_wait, what, which, seconds)
         while True:
             prepared = dsm_sync_prepare(&self.sync, which)
+            what.due_ns = DSM_SYNC_NEVER
             if self.try_once(what):
                 return True
             if seconds >= 0:
                 left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
                 if left <= 0:
                     return self.try_after_reaping(what)
-            self.sleep_slice(which, prepared, left)
+            self.sleep_slice(which, prepared, min(left, seconds_until(what.due_ns)))
 
     def _prepare_wait(self, unsigned which):
         """Register a waiting thread, and return the word that a wake-up changes. For tests."""
@@ -410,13 +417,15 @@ cdef bint retry_in_greenlet(SyncCore core, green_wait, Attempt *what, unsigned w
     cdef double left = INFINITY
     line = (core.sync.index, which, what.action) if core.sync.kind == DSM_SYNC_QUEUE else None
     with green_wait(ObjectWatch(core, which), line) as wait:
-        while not (wait.arm() and core.try_once(what)):
+        while True:
+            what.due_ns = DSM_SYNC_NEVER
+            if wait.arm() and core.try_once(what):
+                return True
             if seconds >= 0:
                 left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
                 if left <= 0:
                     return core.try_once(what) or core.try_after_reaping(what)
-            wait.block(left)
-    return True
+            wait.block(min(left, seconds_until(what.due_ns)))
 
 
 cdef extern from "sync/sync_valid.h" nogil:

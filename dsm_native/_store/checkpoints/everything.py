@@ -14,6 +14,7 @@ from typing import Any
 
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import (
     Cut,
     Extents,
@@ -36,6 +37,8 @@ COUNTS, SETTINGS = 4, 5  # only in a summary: the objects per stripe, and a hash
 INDEX = 6  # optional in a summary: the file's extents (csrc/checkpoint/base_marks.h)
 CHUNK_BYTES = 16 << 10
 LARGE_ITEMS = OWN_REGIONS + "queues"  # starts the names of their regions (sync/queues.py)
+_CLOCKS = "wall_ns", "monotonic_ns"
+_CLOCK_NS_MAX = 1 << 70
 
 Summary = dict[int, bytes]
 
@@ -120,7 +123,27 @@ class ImageSaver:
         for subject, words in self._summary.items():
             writer.add_words(SUMMARY, words, subject)
         salt = read_name_salt(self._handle)
-        return {"tables": self._sizes, "name_salt": salt, "excused": self._excused}
+        return {
+            "tables": self._sizes,
+            "name_salt": salt,
+            "excused": self._excused,
+            "wall_ns": _read_date_ns(),  # these two follow every put that the image holds
+            "monotonic_ns": time.monotonic_ns(),
+        }
+
+
+def _read_date_ns() -> int:
+    return int(time.time() * 1e9)
+
+
+def _measure_shift(newest: FrameReader, end: Any) -> int:
+    """Return the nanoseconds to add to a saved due time. An item that was due stays due."""
+    if "wall_ns" not in end:
+        return 0
+    wall, monotonic = (
+        newest.field(end, key, int, -_CLOCK_NS_MAX, _CLOCK_NS_MAX) for key in _CLOCKS
+    )
+    return int(time.monotonic_ns() - monotonic - max(0, _read_date_ns() - wall))
 
 
 class ImageRestorer:
@@ -153,11 +176,12 @@ class ImageRestorer:
         large = {key: region for region in regions for key in region}
         orphans = set(large)
         loader = ImageLoader(handle, newest.field(end, "name_salt", int, 0, (1 << 64) - 1), orphans)
+        shift_ns = _measure_shift(newest, end)
         try:
             atomics, counters, queues = (self._join_table(part, sizes.get(part)) for part in TABLES)
             loader.load_atomics(atomics)
             loader.load_counters(counters)
-            loader.load_queues(queues, reversed(self._items.values()))
+            loader.load_queues(queues, reversed(self._items.values()), shift_ns)
         except CorruptError as error:
             raise newest.damaged(str(error)) from None
         for key in orphans:  # of actors, of deleted queues, and of puts that had not finished

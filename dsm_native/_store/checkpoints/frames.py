@@ -32,7 +32,7 @@ from dsm_native._native.checkpoints.frames import (
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX
 from dsm_native.exceptions import CorruptError, NewerFormatError
 
-FORMAT = 3  # the newest
+FORMAT = 4  # the newest
 BUFFER_BYTES = 4 << 20
 BUFFERS = 3
 BEGIN, REGIONS, OBJECTS, VALUE, LIVE, ARRAY, TILE, GENS, TILES, END = range(1, 11)

@@ -1,8 +1,9 @@
 """Named queues with the interface of `queue.Queue`, for any number of producers and consumers.
 
-Items are delivered first in, first out. A put or get in a killed process either happened or did
-not. With `acknowledge=True`, items that a killed process had not acknowledged are delivered again,
-so each is processed at least once. Without it, a killed process loses only the items that it got.
+Items are delivered by priority, and then first in, first out. A put or get in a killed process
+either happened or did not. With `acknowledge=True`, items that a killed process had not
+acknowledged are delivered again, so each is processed at least once. Without it, a killed process
+loses only the items that it got.
 A shutdown lasts until the queue is deleted. Checkpoints do not store it.
 """
 
@@ -15,7 +16,8 @@ import sys
 import threading
 import warnings
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, SupportsFloat, TypeVar
 
 from dsm_native._base.awaiting import give_way
 from dsm_native._base.validation import OWN_REGIONS
@@ -110,11 +112,26 @@ class Delivery(Generic[Item]):
         self._finish(True)
         self._open = False
 
-    def nack(self) -> None:
-        """Requeue the item, so that it is the next one that any consumer takes."""
+    def nack(self, delay: Duration | None = None) -> None:
+        """Requeue the item with its priority, even if the queue is full or shut down.
+
+        Args:
+            delay: Seconds until the item joins the queue again, behind those of its priority. With
+                None it returns at once, and goes before them.
+
+        Raises:
+            UsageError: If the delivery is already finished, or `delay` is negative or not finite.
+            StoreFullError: If there is no memory for a delayed item. The delivery stays open.
+        """
         self._check()
-        self._finish(False)
+        if delay is None:
+            self._finish(False)
+        else:
+            self._postpone(delay)
         self._open = False
+
+    def _postpone(self, delay: Duration) -> None:
+        self._queue._requeue((self._claim, self._receipt, self._key), delay)
 
     def _finish(self, done: bool) -> None:
         if done:
@@ -156,6 +173,14 @@ def is_interrupted(claim: object) -> bool:
     return is_of_task and isinstance(sys.exception(), KeyboardInterrupt)
 
 
+def _try_put(put: Callable[[Item], None], item: Item) -> bool:
+    try:
+        put(item)
+    except QueueFullError:
+        return False
+    return True
+
+
 class Queue(QueueCore, Generic[Item]):
     """A named queue with the interface of `queue.Queue`. Open one with `Cluster.queue`.
 
@@ -170,7 +195,18 @@ class Queue(QueueCore, Generic[Item]):
     if TYPE_CHECKING:
         # ruff: noqa: D102 - the native methods have the docstrings
 
-        def put(self, item: Item, block: bool = True, timeout: Duration | None = None) -> None: ...
+        def put(
+            self,
+            item: Item,
+            block: bool = True,
+            timeout: Duration | None = None,
+            *,
+            priority: SupportsFloat = 0,
+            delay: Duration | None = None,
+        ) -> None: ...
+        def put_nowait(
+            self, item: Item, *, priority: SupportsFloat = 0, delay: Duration | None = None
+        ) -> None: ...
         def get(self, block: bool = True, timeout: Duration | None = None) -> Item: ...
 
     @property
@@ -204,8 +240,11 @@ class Queue(QueueCore, Generic[Item]):
             self._discard_large(key)
         self._complete(claim, receipt, True)
 
-    def _requeue(self, claim: tuple[int, int, bytes | None]) -> None:
-        self._complete(*claim[:2], False)
+    def _requeue(self, claim: tuple[int, int, bytes | None], delay: Duration | None = None) -> None:
+        if delay is None:
+            self._complete(*claim[:2], False)
+        else:
+            self._postpone(*claim[:2], delay)
         if claim[2] is not None:
             with contextlib.suppress(LockTimeoutError):  # any later get deletes it too
                 self._remove_dropped()
@@ -258,10 +297,6 @@ class Queue(QueueCore, Generic[Item]):
         return threading.get_ident()
 
     # ---- the interface of queue.Queue -----------------------------------------------------------
-
-    def put_nowait(self, item: Item) -> None:
-        """Append an item, or raise `QueueFullError` at once if the queue is full."""
-        self.put(item, False)
 
     def get_nowait(self) -> Item:
         """Remove and return the first item, or raise `QueueEmptyError` at once."""
@@ -327,7 +362,7 @@ class Queue(QueueCore, Generic[Item]):
         return self._is_finished() or bool(self._await_finished(timeout))
 
     def qsize(self) -> int:
-        """Return the number of waiting items, including those to be delivered again."""
+        """Return the number of waiting items, including delayed and requeued ones."""
         return int(self._counts()[0])
 
     @property
@@ -349,40 +384,45 @@ class Queue(QueueCore, Generic[Item]):
 
     # ---- in an event loop -----------------------------------------------------------------------
 
-    async def put_async(self, item: Item, timeout: Duration | None = None) -> None:
-        """Append an item without blocking the event loop. See `put`.
+    async def put_async(
+        self,
+        item: Item,
+        timeout: Duration | None = None,
+        *,
+        priority: SupportsFloat = 0,
+        delay: Duration | None = None,
+    ) -> None:
+        """Add an item without blocking the event loop. See `put`.
 
         Args:
             item: The item, which is copied.
             timeout: Seconds to wait. None waits without a limit.
+            priority: Any real number. The lowest leaves first.
+            delay: Seconds until the item joins the queue.
 
         Raises:
             QueueFullError: If the queue stayed full until the timeout.
             QueueShutDownError: If the queue was shut down.
         """
+        put: Callable[[Item], None] = self.put_nowait
+        if type(priority) is not int or priority or delay is not None:
+            put = partial(self.put_nowait, priority=priority, delay=delay)
         await give_way()
         try:
-            call_step(self.name, self.put, item, False)
+            call_step(self.name, put, item)
             return
         except QueueFullError:
             pass
         except StalledError:
-            if await run_step(self.name, self._try_put, item):
+            if await run_step(self.name, _try_put, put, item):
                 return
 
         def attempt() -> bool:
-            return (not self.full() or self.is_shutdown) and self._try_put(item)
+            return (not self.full() or self.is_shutdown) and _try_put(put, item)
 
         if not await waiting.until(self, 1, attempt, timeout, in_line=True):
             # This also reclaims the items of dead processes, or raises.
-            await run_step(self.name, self.put, item, False)
-
-    def _try_put(self, item: Item) -> bool:
-        try:
-            self.put(item, False)
-        except QueueFullError:
-            return False
-        return True
+            await run_step(self.name, put, item)
 
     async def _get_async(self, get: Callable[[bool], Any], timeout: Duration | None) -> Any:
         got = _MISSING
@@ -402,7 +442,9 @@ class Queue(QueueCore, Generic[Item]):
             has_item = call_step(self.name, attempt)
         except StalledError:
             has_item = await run_step(self.name, attempt)
-        if has_item or await waiting.until(self, 0, attempt, timeout, in_line=True):
+        if has_item or await waiting.until(
+            self, 0, attempt, timeout, in_line=True, retry_after=self._seconds_until_due
+        ):
             return got
         # This also reclaims the items of dead processes, or raises.
         return await run_step(self.name, get, False)

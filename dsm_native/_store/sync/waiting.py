@@ -22,6 +22,7 @@ async def until(
     timeout: Duration | None,
     *,
     in_line: bool = False,
+    retry_after: Callable[[], float] | None = None,
 ) -> bool:
     """Repeat `attempt` until it succeeds. Return False if `timeout` seconds pass first.
 
@@ -31,9 +32,12 @@ async def until(
         attempt: Tries the operation without waiting.
         timeout: Seconds to wait. None waits without a limit.
         in_line: Whether a change can serve only some of the waiters, so that they take turns.
+        retry_after: Returns the seconds after which an attempt may succeed without a change.
     """
     line = (core._index, which) if in_line else None
-    return await awaiting.until(ObjectWatch(core, which), attempt, deadline_after(timeout), line)
+    return await awaiting.until(
+        ObjectWatch(core, which), attempt, deadline_after(timeout), line, retry_after
+    )
 
 
 async def acquire(

@@ -93,7 +93,7 @@ def test_the_caches_of_checkpoint_format_1_are_migrated(tmp_path):
     with dsm.restore(tmp_path / "old") as cluster:
         check(cluster)
         cluster.checkpoint(tmp_path / "new")
-    assert '"format": 3' in (tmp_path / "new" / "00000001.json").read_text()
+    assert '"format": 4' in (tmp_path / "new" / "00000001.json").read_text()
     for folder in ("old", "new"):
         with dsm.restore(tmp_path / folder) as cluster:
             check(cluster)

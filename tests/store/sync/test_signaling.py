@@ -132,7 +132,7 @@ def test_first_signal_leaves_the_permit_of_a_block_in_use(nodeless):
     semaphore = nodeless.semaphore("gate", 2)
     with dsm.attach(nodeless.name) as other:
         theirs = other.semaphore("gate")
-        assert theirs.__enter__() and theirs.acquire(False)
+        assert [theirs.__enter__(), theirs.acquire(False)] == [True, True]
         semaphore.release(3)
         assert (semaphore.value, nodeless.check().clean) == (3, True)
     assert semaphore.value == 4
