@@ -97,6 +97,10 @@ with gevent.Timeout(30), dsm.open(sys.argv[1], linger=0) as cluster:
         condition.notify()
     assert [greenlet.get() for greenlet in waiting] == [1, 2, 3, True, 0, True]
     assert not cluster.event("never").wait(0.01)
+    waiting = started(queue.get, queue.get)
+    queue.put("second", delay=0.2)
+    queue.put("first", delay=0.01)
+    assert {greenlet.get() for greenlet in waiting} == {"first", "second"}
 
     for source in (queue, channels[0]):  # a consumer with a backlog
         order = []
