@@ -30,7 +30,7 @@ typedef struct dsm_image_entry {
 } dsm_image_entry;
 _Static_assert(sizeof(dsm_image_entry) == 136, "no padding enters a file");
 
-/* A queue's item. Its bytes follow, without padding. If `slots` is 0, a dsm_sync_key starts them. */
+/* A queue's item. Its bytes follow unpadded. If `slots` is 0, a dsm_sync_key starts them. */
 typedef struct dsm_image_item {
   uint64_t identity; /* of the queue */
   uint64_t position;

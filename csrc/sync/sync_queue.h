@@ -55,11 +55,6 @@ typedef struct dsm_sync_priority {
   double high, low;
 } dsm_sync_priority;
 
-static inline int dsm_sync_priority_compare(dsm_sync_priority one, dsm_sync_priority other) {
-  if (one.high != other.high) return one.high < other.high ? -1 : 1;
-  return (one.low > other.low) - (one.low < other.low);
-}
-
 /* The arguments that make an item a ranked one. */
 typedef struct dsm_sync_rank {
   dsm_sync_priority priority;

@@ -320,3 +320,28 @@ dsm_status dsm__queue_claims_release(dsm_call *call, const dsm_sync *sync, bool 
     *released = true;
   }
 }
+
+dsm_status dsm__queue_mark_free(dsm_call *call, const dsm_sync *sync, uint32_t claim) {
+  uint64_t state;
+  if (!dsm_sync_block_ours(call->space, sync, claim >> DSM__CLAIM_BITS))
+    return dsm_sync_fail_corrupt(call, sync, "a delivery entry of the queue is corrupt");
+  dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
+  DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
+  dsm_sync_set(call->space, &at->state, dsm__queue_with_state(state, DSM__CLAIM_FREE));
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim) {
+  uint64_t first;
+  const dsm_atomic_u64 *word = &sync->record->words[DSM__QUEUE_FREE];
+  DSM_TRY(dsm__queue_read(call, sync, word, &first));
+  if (first == 0) {
+    DSM_TRY(dsm__queue_claims_add(call, sync));
+    DSM_TRY(dsm__queue_read(call, sync, word, &first));
+  }
+  *claim = (uint32_t)first;
+  return dsm_sync_block_ours(call->space, sync, *claim >> DSM__CLAIM_BITS)
+             ? DSM_OK
+             : dsm_sync_fail_corrupt(call, sync,
+                                     "the queue's list of free delivery entries is corrupt");
+}

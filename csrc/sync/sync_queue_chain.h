@@ -48,6 +48,11 @@
 #define DSM__CLAIM_TAKEN 1u
 #define DSM__CLAIM_REQUEUED 2u
 #define DSM__CLAIM_RESERVED 3u /* without a party, it is abandoned */
+#define DSM__CLAIM_PARTICIPANT_SHIFT 2
+#define DSM__CLAIM_INCARNATION_SHIFT 13
+#define DSM__CLAIM_INCARNATION_BITS 11
+#define DSM__CLAIM_INCARNATION_MASK ((1u << DSM__CLAIM_INCARNATION_BITS) - 1)
+#define DSM__CLAIM_SERIAL_MASK ((1u << 20) - 1)
 #define DSM__CLAIM_SERIAL_SHIFT 24
 
 #define DSM__CLAIMS_PER_BLOCK                                                                      \
@@ -80,6 +85,29 @@ static inline dsm_sync_slot_shm *dsm__queue_claim_slot(const dsm_space *space, u
   uint8_t *block = dsm_sync_block(space, claim >> DSM__CLAIM_BITS);
   return (dsm_sync_slot_shm *)(void *)(block + DSM__CLAIMS_PER_BLOCK * sizeof(dsm_sync_claim_shm)) +
          (claim & ((1u << DSM__CLAIM_BITS) - 1));
+}
+
+static inline uint64_t dsm__queue_serial_of(uint64_t state) {
+  return state >> DSM__CLAIM_SERIAL_SHIFT & DSM__CLAIM_SERIAL_MASK;
+}
+
+/* A free claim keeps its serial and each delivery increments it, so that old receipts are
+ * rejected. */
+static inline uint64_t dsm__queue_taken_state(const dsm_space *space, uint64_t before) {
+  dsm_sync_party self = dsm_sync_party_self(space);
+  return ((dsm__queue_serial_of(before) + 1) & DSM__CLAIM_SERIAL_MASK) << DSM__CLAIM_SERIAL_SHIFT |
+         (uint64_t)(self >> DSM_SYNC_SLOT_BITS & DSM__CLAIM_INCARNATION_MASK)
+             << DSM__CLAIM_INCARNATION_SHIFT |
+         (uint64_t)(self & DSM_SYNC_SLOT_MASK) << DSM__CLAIM_PARTICIPANT_SHIFT | DSM__CLAIM_TAKEN;
+}
+
+static inline uint64_t dsm__queue_with_state(uint64_t before, uint64_t state) {
+  return dsm__queue_serial_of(before) << DSM__CLAIM_SERIAL_SHIFT | state;
+}
+
+static inline int dsm_sync_priority_compare(dsm_sync_priority one, dsm_sync_priority other) {
+  if (one.high != other.high) return one.high < other.high ? -1 : 1;
+  return (one.low > other.low) - (one.low < other.low);
 }
 
 static inline dsm_status dsm__queue_read(dsm_call *call, const dsm_sync *sync,
@@ -150,6 +178,10 @@ dsm_status dsm__queue_block_release(dsm_call *call, const dsm_sync *sync, uint32
 
 /* Advances *claim to the next claim. 0 stands for both the start and the end. */
 dsm_status dsm__queue_claim_next(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
+/* Finds the first free claim, which stays in the list until the caller takes it. */
+dsm_status dsm__queue_next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
+/* Frees a claim with one store, and leaves the derived words to the caller. */
+dsm_status dsm__queue_mark_free(dsm_call *call, const dsm_sync *sync, uint32_t claim);
 /* Adds a block of free claims. */
 dsm_status dsm__queue_claims_add(dsm_call *call, const dsm_sync *sync);
 /* Creates both chains, so that a reference or a ranked item is deliverable even if memory is
@@ -164,15 +196,9 @@ dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t 
 /* The priority of the first one. The heap must not be empty. */
 dsm_status dsm__queue_again_priority(dsm_call *call, const dsm_sync *sync, dsm_sync_priority *out);
 
-/* The state of a claim that this process takes. */
-uint64_t dsm__queue_taken_state(const dsm_space *space, uint64_t before);
 /* Takes the next item into a claim. The lock must be held, as for all functions below. */
 dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                            bool may_redeliver, dsm_sync_item *out);
-/* Finds the first free claim, which stays in the list until the caller takes it. */
-dsm_status dsm__queue_next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
-/* Frees a claim with one store, and leaves the derived words to the caller. */
-dsm_status dsm__queue_mark_free(dsm_call *call, const dsm_sync *sync, uint32_t claim);
 /* Turns the item of a claim into a ranked one. A taken item retains its priority.
  * Fails as dsm__queue_complete and dsm__ranked_add do. */
 dsm_status dsm__queue_rank_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim,

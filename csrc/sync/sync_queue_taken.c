@@ -8,42 +8,20 @@
 #include "sync_queue_ranked.h"
 
 #define STATE_MASK 3u
-#define PARTICIPANT_SHIFT 2
-#define INCARNATION_SHIFT 13
-#define INCARNATION_BITS 11
-#define INCARNATION_MASK ((1u << INCARNATION_BITS) - 1)
-#define SERIAL_MASK ((1u << 20) - 1)
 #define TIMES_MAX UINT32_MAX
-
-static uint64_t serial_of(uint64_t state) {
-  return state >> DSM__CLAIM_SERIAL_SHIFT & SERIAL_MASK;
-}
-
-/* A free claim keeps its serial and each delivery increments it, so that old receipts are
- * rejected. */
-uint64_t dsm__queue_taken_state(const dsm_space *space, uint64_t before) {
-  dsm_sync_party self = dsm_sync_party_self(space);
-  return ((serial_of(before) + 1) & SERIAL_MASK) << DSM__CLAIM_SERIAL_SHIFT |
-         (uint64_t)(self >> DSM_SYNC_SLOT_BITS & INCARNATION_MASK) << INCARNATION_SHIFT |
-         (uint64_t)(self & DSM_SYNC_SLOT_MASK) << PARTICIPANT_SHIFT | DSM__CLAIM_TAKEN;
-}
-
-static uint64_t with_state(uint64_t before, uint64_t state) {
-  return serial_of(before) << DSM__CLAIM_SERIAL_SHIFT | state;
-}
 
 static bool is_reservation(uint64_t state) {
   return (state & STATE_MASK) == DSM__CLAIM_RESERVED;
 }
 
 static bool is_abandoned(uint64_t state) {
-  return state == with_state(state, DSM__CLAIM_RESERVED);
+  return state == dsm__queue_with_state(state, DSM__CLAIM_RESERVED);
 }
 
 /* The state of a claim whose holder has given it up or died. */
 static uint64_t released_state(uint64_t state, bool may_requeue) {
   bool is_requeued = may_requeue && !is_reservation(state);
-  return with_state(state, is_requeued ? DSM__CLAIM_REQUEUED : DSM__CLAIM_RESERVED);
+  return dsm__queue_with_state(state, is_requeued ? DSM__CLAIM_REQUEUED : DSM__CLAIM_RESERVED);
 }
 
 static dsm_status add_to(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *word,
@@ -69,21 +47,11 @@ static dsm_status count_reservation(dsm_call *call, const dsm_sync *sync, uint64
 static dsm_status free_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim, uint64_t state) {
   dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
   uint64_t next;
-  dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_FREE));
+  dsm_sync_set(call->space, &at->state, dsm__queue_with_state(state, DSM__CLAIM_FREE));
   DSM_CRASH_POINT("sync.queue.freed");
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FREE], &next));
   dsm_sync_set(call->space, &at->position, next);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_FREE], claim);
-  return DSM_OK;
-}
-
-dsm_status dsm__queue_mark_free(dsm_call *call, const dsm_sync *sync, uint32_t claim) {
-  uint64_t state;
-  if (!dsm_sync_block_ours(call->space, sync, claim >> DSM__CLAIM_BITS))
-    return dsm_sync_fail_corrupt(call, sync, "a delivery entry of the queue is corrupt");
-  dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
-  DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
-  dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_FREE));
   return DSM_OK;
 }
 
@@ -154,21 +122,6 @@ dsm_status dsm__queue_free_claims(dsm_call *call, const dsm_sync *sync) {
     if (claim == 0) return dsm__queue_count_claims(call, sync);
     DSM_TRY(dsm__queue_mark_free(call, sync, claim));
   }
-}
-
-dsm_status dsm__queue_next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim) {
-  uint64_t first;
-  const dsm_atomic_u64 *word = &sync->record->words[DSM__QUEUE_FREE];
-  DSM_TRY(dsm__queue_read(call, sync, word, &first));
-  if (first == 0) {
-    DSM_TRY(dsm__queue_claims_add(call, sync));
-    DSM_TRY(dsm__queue_read(call, sync, word, &first));
-  }
-  *claim = (uint32_t)first;
-  return dsm_sync_block_ours(call->space, sync, *claim >> DSM__CLAIM_BITS)
-             ? DSM_OK
-             : dsm_sync_fail_corrupt(call, sync,
-                                     "the queue's list of free delivery entries is corrupt");
 }
 
 /* A corrupt item is dropped from its claim, as it would be from the queue. */
@@ -381,25 +334,27 @@ dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t
 dsm_status dsm_sync_queue_postpone(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                    uint64_t receipt, int64_t delay_ns) {
   DSM_ASSERT(dsm__queue_acknowledges(sync) && !is_reservation(receipt));
-  bool is_dropping = false;
+  uint64_t shutdown = 0;
   uint32_t waiters = 0;
   dsm_sync_await_pause(call->space, sync);
   DSM_TRY(dsm_sync_take(call, sync));
   dsm_sync_key key;
   dsm_status status =
       dsm__ranked_make_key(call, sync, (dsm_sync_rank){.delay_ns = delay_ns}, &key, &waiters);
-  if (status == DSM_OK) status = dsm_sync_queue_is_dropping(call, sync, &is_dropping);
+  if (status == DSM_OK) status = dsm__queue_read_rare(call, sync, DSM__QUEUE_SHUTDOWN, &shutdown);
   if (status == DSM_OK) status = dsm__queue_rank_claim(call, sync, claim, receipt, key);
   dsm_lock_drop(&sync->record->lock);
   if (status == DSM_OK && waiters) dsm_sync_wake(sync, 0, waiters);
-  if (status == DSM_OK && is_dropping) dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE); /* it is done */
+  if (status == DSM_OK && shutdown & DSM__QUEUE_IMMEDIATE) /* the item counts as done */
+    dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE);
   return status;
 }
 
 static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) {
   return ((state & STATE_MASK) == DSM__CLAIM_TAKEN || is_reservation(state)) &&
-         (state >> PARTICIPANT_SHIFT & DSM_SYNC_SLOT_MASK) == participant + 1 &&
-         dsm_sync_up_to((uint32_t)(state >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
+         (state >> DSM__CLAIM_PARTICIPANT_SHIFT & DSM_SYNC_SLOT_MASK) == participant + 1 &&
+         dsm_sync_up_to((uint32_t)(state >> DSM__CLAIM_INCARNATION_SHIFT), incarnation,
+                        DSM__CLAIM_INCARNATION_BITS);
 }
 
 /* Checks without the lock, which may be held for a long time. A dead process's claims do not

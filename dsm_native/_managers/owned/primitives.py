@@ -84,7 +84,9 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
     def _free(owner: Owner, name: str) -> None:
         queues.Queue(owner.region._handle, name, 0, False).delete()
 
-    def put(self, item: Any, block: bool = True, timeout: Duration | None = None) -> None:  # type: ignore[override]
+    def put(  # type: ignore[override]
+        self, item: Any, block: bool = True, timeout: Duration | None = None
+    ) -> None:
         tickets = _Item()
         owner = tickets.owner = self._owner
         owner.check()
