@@ -11,14 +11,19 @@ cluster = dsm.open(sys.argv[1], 1, stripes=16, data_dir=sys.argv[2], checkpoint_
 libc = ctypes.PyDLL(None)
 
 def others_sleep():
+    time.sleep(0.01)  # a thread that waits for the GIL sleeps too, so pass the GIL to it
     threads = set(os.listdir("/proc/self/task")) - {str(os.getpid())}
-    stats = [pathlib.Path(f"/proc/self/task/{thread}/stat").read_text() for thread in threads]
+    try:
+        stats = [pathlib.Path(f"/proc/self/task/{thread}/stat").read_text() for thread in threads]
+    except (FileNotFoundError, ProcessLookupError):  # one has just exited
+        return False
     return all(stat.rpartition(") ")[2][0] == "S" for stat in stats)
 
 def fork():
-    while "t" in sys.abiflags and not others_sleep():  # the child would wait for them to pause
-        time.sleep(0.01)
-    sys.setswitchinterval(3600)  # a request for the GIL would block the child forever
+    # CPython's child waits forever for a thread that was running, or that had asked for the GIL.
+    sys.setswitchinterval(3600)
+    while not others_sleep():
+        pass
     pid = libc.fork()
     sys.setswitchinterval(0.005)
     if pid:
