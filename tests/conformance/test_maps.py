@@ -125,6 +125,7 @@ def test_exception_names_its_item_although_its_pickle_omits_notes(run, name):
         with pytest.raises(json.JSONDecodeError, match="raised for item 4 of the map") as raised:
             list(run(json.loads, [*"1234{6"], **options))
         assert "in raw_decode" in str(raised.value.__cause__)
+        assert "item" not in str(raised.value)
 
 
 @maps()

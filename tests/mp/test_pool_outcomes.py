@@ -1,6 +1,5 @@
 """The maps of `mp.Pool` name failed items, return exceptions, and report their progress."""
 
-import json
 import os
 import signal
 import sys
@@ -92,15 +91,6 @@ def test_errors_of_the_input_and_the_callable_are_raised_and_not_returned(pool):
 def test_result_is_published_before_the_next_item_starts(pool, tmp_path):
     results = pool.imap(calls.block_if_path, [1, tmp_path / "gate"], 2, return_exceptions=True)
     assert results.next(TIMEOUT_S) == 1
-
-
-@pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
-@pytest.mark.parametrize("chunksize", [1, 7])
-def test_exception_names_its_item_although_its_pickle_omits_notes(create, chunksize):
-    with create(2) as pool, pytest.raises(json.JSONDecodeError) as caught:
-        list(pool.map(json.loads, ["1"] * 37 + ["{"] + ["2"] * 9, chunksize=chunksize))
-    assert caught.value.__notes__ == ["raised for item 37 of the map, counted from 0"]
-    assert "item" not in str(caught.value)
 
 
 @pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
