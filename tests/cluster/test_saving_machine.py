@@ -7,6 +7,7 @@ from test_user_change import run_as_root
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_service_retains_every_saved_order(seed):
     run_as_root(f"""

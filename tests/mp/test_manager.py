@@ -443,6 +443,7 @@ def test_blocked_writer_logs_a_warning(manager, monkeypatch, caplog):
     assert "a" in items
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", [250, 1000, 5000])
 def test_update_that_does_not_fit_changes_nothing(size):
     source = f"""

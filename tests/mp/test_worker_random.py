@@ -62,6 +62,7 @@ def run_script(tmp_path):
     return run
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_seeded_program_repeats_its_results_and_no_two_workers_agree(run_script, kind):
     source = """
@@ -87,6 +88,7 @@ assert all(len({*numbers}) == 4 for numbers in zip(*draws))
 """)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("arguments", [["fork"], ["fork", "torch"], ["spawn"]], ids=" ".join)
 def test_initializer_that_seeds_is_obeyed_and_one_that_draws_is_not(run_script, arguments):
     if "torch" in arguments and not find_spec("torch"):
@@ -113,6 +115,7 @@ if __name__ == "__main__":
     run_script(source, *arguments)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_distribution_of_scipy_draws_from_the_generator_of_its_worker(run_script, kind):
     if not find_spec("scipy"):

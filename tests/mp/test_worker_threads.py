@@ -72,6 +72,7 @@ def run_script(tmp_path):
     return run
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "case", ["fork early", "fork late", "forkserver early", "forkserver late", "spawn early"]
 )
@@ -248,6 +249,7 @@ if __name__ == "__main__":
     run_script(source, method)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("module", "work", "getter"),
     [

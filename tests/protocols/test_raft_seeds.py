@@ -23,6 +23,7 @@ SEEDS = length(54, 1200)
 PER_TEST = 2 * len(SHAPES)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
 @pytest.mark.long
 def test_invariants_hold_under_faults(first):

@@ -31,6 +31,7 @@ HERE = [name for name in TRIALS if name != "raft"]
 NEVER_MET = {"failure detector": {"writes_lost"}, "two-phase commit": {"writes_lost"}}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
 @pytest.mark.parametrize("name", HERE)

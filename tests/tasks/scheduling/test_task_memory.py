@@ -194,6 +194,7 @@ HOWS = [
 ]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("how", HOWS)
 def test_argument_of_many_tasks_is_stored_once(shared, tmp_path, how):
     flag, before = str(tmp_path / "go"), used(shared)

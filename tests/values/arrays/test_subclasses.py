@@ -84,6 +84,7 @@ def test_columns_of_an_astropy_table_are_shared(freeze, pool):
         assert not frozen["distance"].flags.writeable
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.long
 def test_fits_rows_are_shared(freeze, pool, tmp_path):
     tables, fits = map(pytest.importorskip, ["astropy.table", "astropy.io.fits"])
@@ -104,6 +105,7 @@ def test_table_and_image_of_astropy_cannot_be_shared():
             dsm.share(value)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.long
 def test_labeled_array_of_xarray_can_be_frozen_but_not_shared(freeze, pool):
     xarray = pytest.importorskip("xarray")

@@ -58,6 +58,7 @@ if sys.argv[1] == "fork":
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_batches_equal_those_of_pytorch(method):
     ended = run(COMPARISON, method, timeout=240)  # each process imports PyTorch

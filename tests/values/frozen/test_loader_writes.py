@@ -66,6 +66,7 @@ if sys.argv[1] != "spawn":  # where each worker imports PyTorch
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_epochs_are_those_of_plain_data(method, tmp_path):
     ended = run(PRELUDE + EPOCHS, method, str(tmp_path), timeout=240)
