@@ -457,7 +457,7 @@ def call_around_import(spec: Any, callback: Callable[[Any, bool], None]) -> None
     A wrapper of the loader would add a frame to tracebacks, and misplace a module's warnings.
     """
     if type(spec) is ModuleSpec:
-        spec._dsm_callback, spec.__class__ = callback, _WatchedSpec
+        vars(spec)["_dsm_callback"], spec.__class__ = callback, _WatchedSpec
 
 
 class _WatchedSpec(ModuleSpec):
