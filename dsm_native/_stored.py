@@ -26,6 +26,7 @@ HOMES = {
     "_managers.values": "ArrayProxy NamespaceProxy ValueProxy _same_array",
     "_store.attached": "reattach reattach_array reattach_object reattach_region",
     "_store.cache.cache": "reattach_cache",
+    "_store.cache.guards": "OutdatedError UnkeyedError",
     "_store.cache.loading": "Request obtain_async",
     "_store.cache.memoize": "_identity _Place _Subject",
     "_store.cache.settings": "CacheSettings",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 import hashlib
 import pickle
@@ -57,6 +58,13 @@ class ByValue(pickle.Pickler):
             self.definitions[value] = None
             return self.identify(value)
         return None
+
+    def reducer_override(self, value: Any) -> Any:
+        """Some builds of Python pickle a member of an enum by its name, and others by its value."""
+        if not issubclass(kind := type(value), enum.Enum):
+            return NotImplemented
+        is_plain = type(value._value_) in _BUILT_IN
+        return (kind, (value._value_,)) if is_plain else (getattr, (kind, value._name_))
 
     def identify(self, definition: Any) -> str | None:
         """Return the name that stands for a function or class, or None to pickle it."""

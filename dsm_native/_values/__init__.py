@@ -2,7 +2,8 @@
 
 - `arrays`: `share` and `zeros`, and the pickling of shared memory by reference
 - `tables`: `HashTable`
-- `frozen`: `freeze`, frozen files, and the fingerprints of code
+- `fingerprints`: the identity of the code and the data behind a stored result
+- `frozen`: `freeze` and frozen files
 
-`arrays` does not import `frozen`. The folder imports `_base` and the layers below that.
+Each imports only earlier ones. The folder imports `_base` and the layers below that.
 """

@@ -103,15 +103,17 @@ def check_stamps(files: Path) -> None:
 
 def check(directory: Path) -> None:
     check_stamps(files := directory / "files")
-    with dsm.open(NAME, data_dir=directory / "data") as cluster:
+    with dsm.open(NAME, data_dir=directory / "data"):
         for old, new, postage in EDITS:
             with enter_project(files, PROGRAM.replace(old, new)) as post:
                 assert (call_memoized(post, "1"), post.runs) == (30, []), new
                 assert open_files(post) == [postage, postage, postage + 1], new
-                assert len(post.runs) == (0 if postage == 30 else 3), new
+                # The fingerprint of an earlier release causes one build.
+                assert len(post.runs) in ((0, 3) if postage == 30 else (3,)), new
                 assert call_memoized(post, None) == postage, new
-                if postage == 30 and cluster["python"] == sys.implementation.cache_tag:
-                    assert post.runs == [], new
+                count = len(post.runs)
+                assert open_files(post) == [postage, postage, postage + 1], new
+                assert (call_memoized(post, None), len(post.runs)) == (postage, count), new
 
 
 if __name__ == "__main__":

@@ -69,13 +69,11 @@ def save(directory: Path) -> None:
 
 
 def check(directory: Path) -> None:
-    with dsm.open(NAME, data_dir=directory) as cluster:
+    with dsm.open(NAME, data_dir=directory):
         assert call_builtin() == 0
         shop = define(rate=3)
         assert [shop[name](4) for name in DEPENDENT] == [12] * 4
         assert (shop["alone"](4), shop["alone"](9), shop["total"](3, factor=2)) == (2, 3, 6)
-        if cluster["python"] == sys.implementation.cache_tag:  # keys depend on the bytecode
-            assert shop["calls"] == []
 
         # This edit changes no bytecode.
         edited = define(3, SOURCE.replace("import floor", "import exp as floor"))

@@ -70,7 +70,7 @@ PYTHON_ORDER = [
 ]  # fmt: skip
 # The parts of the larger folders, low to high. "*" stands for all modules of the folder itself.
 INNER_ORDERS = {
-    "_values": ["arrays", "tables", "frozen"],
+    "_values": ["arrays", "tables", "fingerprints", "frozen"],
     "_store": ["*", "regions", "arrays", "sync", "checkpoints", "health", "cache"],
     "_tasks": ["shipping", "nodes", "scheduling", "residents"],
     "_cluster": ["dashboard", "*", "worker", "pools"],

@@ -186,8 +186,14 @@ class Parameters:
 @final
 class Bindings:
     def __new__(
-        cls, variables: list[tuple[Any, dict[str, Any]]], functions: list[Any]
+        cls,
+        variables: list[tuple[Any, dict[Any, Any]]],
+        functions: list[Any],
+        probes: list[tuple[Any, Any, Any]],
     ) -> Bindings: ...
+    @property
+    def has_expired(self) -> bool: ...
+    def expire(self) -> None: ...
     def are_current(self) -> bool: ...
 
 @disjoint_base

@@ -260,19 +260,21 @@ cdef class Bindings:
 
     Args:
         variables: Pairs of an owner and the expected value of each name, or the missing marker.
-            An owner is a class, the dict of a module, or a cell.
+            An owner is a class, a dict or a cell.
         functions: Functions whose code must stay too. IPython's autoreload replaces it in place.
+        probes: For any other variable, a function that reads it, its argument and the value.
     """
 
-    cdef list retained
+    cdef list retained, probes
+    cdef readonly bint has_expired
     cdef Pointer *pointers
     cdef Namespace *namespaces
     cdef Binding *bindings
     cdef Py_ssize_t pointer_count, namespace_count, binding_count
 
-    def __cinit__(self, list variables not None, list functions not None):
+    def __cinit__(self, list variables not None, list functions not None, list probes not None):
         cdef Py_ssize_t count = sum([len(values) for _, values in variables])
-        self.retained = [variables, functions]
+        self.retained, self.probes = [variables, functions], probes
         self.pointers = <Pointer *>PyMem_Malloc((count + len(functions)) * sizeof(Pointer))
         self.namespaces = <Namespace *>PyMem_Malloc(len(variables) * sizeof(Namespace))
         self.bindings = <Binding *>PyMem_Malloc(count * sizeof(Binding))
@@ -308,7 +310,7 @@ cdef class Bindings:
         self.retained.append(names)
         with cython.critical_section(names):
             while pending and PyDict_Next(names, &position, &key, &value):
-                if type(<object>key) is str and pending.get(<object>key, MISSING) is not MISSING:
+                if pending.get(<object>key, MISSING) is not MISSING:
                     self.add_binding(start, <object>key, pending.pop(<object>key))
                 start = position
         for name in pending:
@@ -324,11 +326,25 @@ cdef class Bindings:
         self.binding_count += 1
         return 0
 
+    def expire(self):
+        """Let every later check fail."""
+        self.has_expired = True
+
+    cdef bint match_probes(self) except -1:
+        for read, owner, expected in self.probes:
+            try:
+                value = read(owner)
+            except Exception:
+                value = MISSING
+            if value is not expected:
+                return False
+        return True
+
     cpdef bint are_current(self) except -1:
         """Return whether all variables have their expected values. A false alarm is possible."""
         cdef uint64_t version
         cdef Py_ssize_t index
-        cdef size_t difference = 0
+        cdef size_t difference = self.has_expired
         cdef Pointer *pointers = self.pointers
         cdef Namespace *namespace
         for index in range(self.pointer_count):
@@ -341,7 +357,7 @@ cdef class Bindings:
                     return False
                 if version:
                     namespace.version = version
-        return not difference
+        return not difference and (not self.probes or self.match_probes())
 
 
 # Parts of a call's id that equal no argument.

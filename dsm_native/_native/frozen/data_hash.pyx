@@ -1,15 +1,14 @@
 # cython: auto_pickle=False
-# Hashes nested built-in containers by value, for a fingerprint (_values/frozen/plain_data.py).
+# Hashes an object and all that it holds by value. _values/fingerprints/contents.py says what each
+# class consists of.
 #
 # The hash depends on neither addresses nor the hash seed. Each container is copied before its items
-# are visited, so another thread may change it. A sample changes the reference counts of only its
-# own items, so a forked process copies few pages. One thread uses an instance.
+# are visited, so another thread may change it. One thread uses an instance.
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_Next
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.float cimport PyFloat_AS_DOUBLE
-from cpython.object cimport Py_SIZE
 from cpython.ref cimport PyObject
 from libc.stdint cimport uint64_t
 
@@ -37,10 +36,8 @@ cdef extern from "Python.h":
 
 
 cdef enum:
-    DEPTH_MAX = 40
-    COMPLETE_ITEMS_MAX = 1000  # of a container that is large only with its nested objects
-    SAMPLE_ITEMS = 128
-    OBJECT_BYTES = 64
+    DEPTH_MAX = 60
+    PROTOCOL = 5
     SINGLE_REFERENCES = 2  # of an item that only its container and the copy of that refer to
 
 
@@ -53,7 +50,17 @@ cdef enum Tag:  # the tags 1, 2 and 4 are the widths of a string's characters
     DICT
     TUPLE
     SET
-    OTHER
+    OBJECT
+    CYCLE
+    DEFERRED
+    CODE
+    LIVE_OBJECT
+
+
+# A reader returns these in place of the parts of an object.
+LIVE = object()
+DEFINITION = object()
+cdef object LIVE_PARTS = LIVE, DEFINITION_PARTS = DEFINITION
 
 
 cdef inline uint64_t mix(uint64_t state, uint64_t word) noexcept:
@@ -101,134 +108,147 @@ cdef inline bint is_container(object value) noexcept:
     return kind is list or kind is dict or kind is tuple or kind is set or kind is frozenset
 
 
-cdef Py_ssize_t count_items(object container) except -1:
-    """No method of a subclass runs."""
-    if isinstance(container, dict):
-        return len(<dict>container)
-    if isinstance(container, (set, frozenset)):
-        return len(<set>container)
-    return Py_SIZE(container)
-
-
-cdef list copy_items(object container, Py_ssize_t step):
-    """Return every `step`th item of a list or tuple, or the key and value of such an entry."""
-    cdef Py_ssize_t position = 0, index = 0
+cdef list copy_items(object container):
+    """Return the items of a list or tuple, or the keys and values of a dict."""
+    cdef Py_ssize_t position = 0
     cdef PyObject *key
     cdef PyObject *value
+    if type(container) is not dict:
+        return list(container)
     cdef list items = []
-    if isinstance(container, list):
-        return list.__getitem__(container, slice(None, None, step))
-    if type(container) is tuple:
-        return list(container[::step])
     with cython.critical_section(container):
         while PyDict_Next(container, &position, &key, &value):
-            if index % step == 0:
-                items.append(<object>key)
-                items.append(<object>value)
-            index += 1
+            items.append(<object>key)
+            items.append(<object>value)
     return items
 
 
-cdef Py_ssize_t count_down(object container, Py_ssize_t left, int depth) except? -1:
-    """Subtract the number of nested objects, until the result is negative."""
-    left -= count_items(container)
-    if left < 0 or depth == DEPTH_MAX or isinstance(container, (set, frozenset)):
-        return left
-    for item in copy_items(container, 1):
-        if is_container(item):
-            left = count_down(item, left, depth + 1)
-            if left < 0:
-                break
-    return left
+cdef object reduce_object(object value):
+    """Return the parts of an object's reduction for pickle."""
+    reduction = type(value).__reduce_ex__(value, PROTOCOL)
+    if type(reduction) is str:  # the name of a global
+        return type(value), reduction
+    if len(reduction) < 4 or (len(reduction) == 5 and reduction[3] is reduction[4] is None):
+        return reduction
+    return reduction[:3], [None if it is None else list(it) for it in reduction[3:5]]
 
 
 @cython.final
 cdef class DataHash:
-    """The state of one walk through some data.
+    """The state of one walk through an object.
 
     Args:
-        walk: Its `hash_object(value)` hashes any other object, and its `hash_later(container)` one
-            that is nested too deeply. Its `sort_members(list)` orders such members of a set.
-        changed: By the identity of a container, the keys or indexes to leave out, or None for all.
+        contents: A `Contents`, which has the reader of each class.
+        shared: The hashes that other walks through the same data may use too.
 
     Attributes:
-        count: The number of objects that were hashed. A long string counts as several.
+        definitions: The functions, classes and modules that count by their places in this list.
     """
 
-    cdef object walk
-    cdef dict changed
-    cdef dict known  # by identity: a container that may be reached again, and its hash
-    cdef readonly Py_ssize_t count
+    cdef object contents
+    cdef dict readers, shared
+    cdef dict known  # by identity: an object and its hash, which holds only within this walk
+    cdef list deferred  # the objects that are nested too deeply
+    cdef readonly list definitions
+    cdef Py_ssize_t local_uses  # counts the hashes that hold only within this walk
+    cdef bint is_in_library  # whether the innermost instance is a library's
+    cdef bint is_live  # whether that instance holds a live object, which ends its visit
 
-    def __init__(self, walk, dict changed not None):
-        self.walk, self.changed, self.known = walk, changed, {}
+    def __init__(self, contents, dict shared not None):
+        self.contents, self.readers, self.shared = contents, contents.readers, shared
+        self.known, self.deferred, self.definitions = {}, [], []
 
-    def hash(self, value, Py_ssize_t limit=0):
-        """Return the hash of a value. With a `limit`, a container of more objects is sampled."""
-        return self.hash_value(value, limit, 0, True)
+    def hash(self, value):
+        """Return the hash of an object, or None if it is live."""
+        cdef uint64_t code = self.hash_value(value, 0, True)
+        if code == LIVE_OBJECT:
+            return None
+        for later in self.deferred:  # which grows meanwhile
+            code = mix(code, self.hash_new(later, 0))
+        return code
 
-    def hash_contents(self, container, Py_ssize_t limit=0):
-        """Return the hash of the items of a dict, list or set that may have a subclass."""
-        if not isinstance(container, (dict, list, set, frozenset)):
-            raise TypeError(f"cannot hash the items of a {type(container).__name__}")
-        return self.hash_container(container, limit, 0)
-
-    cdef uint64_t hash_value(self, value, Py_ssize_t limit, int depth, bint is_shared) except? 0:
+    cdef uint64_t hash_value(self, value, int depth, bint is_shared) except? 0:
         cdef uint64_t code = 0
         if hash_scalar(<PyObject *>value, &code):
-            if type(value) is str or type(value) is bytes:
-                self.count += len(value) // OBJECT_BYTES
             return code
-        if not is_container(value):
-            return mix(OTHER, self.walk.hash_object(value))
-        if depth == DEPTH_MAX:
-            return mix(OTHER, self.walk.hash_later(value))
-        if not is_shared:
-            return self.hash_container(value, limit, depth)
+        if not is_shared and depth < DEPTH_MAX:
+            return self.hash_new(value, depth)
         identity = <size_t><PyObject *>value
-        entry = self.known.get(identity)
+        entry = self.shared.get(identity)
         if entry is None:
-            self.known[identity] = value, OTHER + depth  # for a container within itself
-            entry = self.known[identity] = value, self.hash_container(value, limit, depth)
-        return entry[1]
+            entry = self.known.get(identity)
+            self.local_uses += entry is not None
+        if entry is not None:
+            code = entry[1]
+            self.is_live |= self.is_in_library and code == LIVE_OBJECT
+            return code
+        if depth >= DEPTH_MAX:
+            self.deferred.append(value)
+            self.local_uses += 1
+            code = mix(DEFERRED, len(self.deferred))
+            self.known[identity] = value, code
+            return code
+        cdef Py_ssize_t local_uses = self.local_uses
+        self.known[identity] = value, mix(CYCLE, depth)
+        code = self.hash_new(value, depth)
+        self.known[identity] = entry = value, code
+        if code == LIVE_OBJECT or (local_uses == self.local_uses and not self.is_live):
+            self.shared[identity] = entry
+        return code
 
-    cdef uint64_t hash_container(self, value, Py_ssize_t limit, int depth) except? 0:
-        cdef Py_ssize_t step = 1, length = count_items(value)
-        cdef uint64_t code = DICT if isinstance(value, dict) else LIST
-        if type(value) is tuple:
-            code = TUPLE
-        skipped = self.changed.get(<size_t><PyObject *>value, ()) if self.changed else ()
-        if skipped is None:
-            return OTHER
+    cdef uint64_t hash_new(self, value, int depth) except? 0:
         PyErr_CheckSignals()
-        if isinstance(value, (set, frozenset)):
-            return self.hash_members(value, depth)
-        if limit and count_down(value, limit, depth) >= 0:
-            limit = 0
-        if limit and length > min(limit, <Py_ssize_t>COMPLETE_ITEMS_MAX):
-            step, code = max(length // min(limit, <Py_ssize_t>SAMPLE_ITEMS), 1), mix(code, length)
-        cdef list items = copy_items(value, step)
-        if skipped and isinstance(value, dict):
-            pairs = zip(items[::2], items[1::2])
-            items = [it for pair in pairs if pair[0] not in skipped for it in pair]
-        elif skipped:
-            items = [it for at, it in enumerate(items) if at * step not in skipped]
-        return self.hash_items(items, code, limit and max(limit * step // max(length, 1), 1), depth)
+        kind = type(value)
+        if kind is set or kind is frozenset:
+            return mix(self.hash_members(value, depth), kind is set)
+        if not is_container(value):
+            return self.hash_object(value, depth)
+        return self.hash_items(
+            copy_items(value), DICT if kind is dict else LIST if kind is list else TUPLE, depth)
 
-    cdef uint64_t hash_items(self, list items, uint64_t code, Py_ssize_t limit,
-                             int depth) except? 0:
+    cdef uint64_t hash_object(self, value, int depth) except? 0:
+        kind = type(value)
+        reader = self.readers.get(<size_t><PyObject *>kind)
+        _, read, is_of_library = reader or self.contents.add_reader(kind)
+        try:
+            parts = reduce_object(value) if read is None else read(value)
+        except Exception:
+            parts = self.contents.read_unpicklable(value)
+        if parts is DEFINITION_PARTS:
+            self.definitions.append(value)
+            self.local_uses += 1
+            code = mix(CODE, len(self.definitions))
+            self.known[<size_t><PyObject *>value] = value, code
+            return code
+        cdef bint was_in_library = self.is_in_library
+        cdef Py_ssize_t known = len(self.known), deferred = len(self.deferred)
+        cdef Py_ssize_t definitions = len(self.definitions)
+        if parts is not LIVE_PARTS:
+            if is_of_library is not None:
+                self.is_in_library = is_of_library
+            code = self.hash_value(parts, depth + 1, False)
+            self.is_in_library = was_in_library
+            if not (self.is_live and is_of_library):
+                return mix(OBJECT, code)
+        while len(self.known) > known:
+            self.known.popitem()
+        del self.deferred[deferred:], self.definitions[definitions:]
+        self.is_live = was_in_library
+        return LIVE_OBJECT
+
+    cdef uint64_t hash_items(self, list items, uint64_t code, int depth) except? 0:
         cdef Py_ssize_t index
         cdef PyObject *item
         cdef bint is_shared
-        self.count += len(items)
         for index in range(len(items)):
             item = PyList_GET_ITEM(items, index)
             is_shared = Py_REFCNT(item) > SINGLE_REFERENCES
-            code = mix(code, self.hash_value(<object>item, limit, depth + 1, is_shared))
+            code = mix(code, self.hash_value(<object>item, depth + 1, is_shared))
+            if self.is_live:
+                break
         return code
 
     cdef uint64_t hash_members(self, members, int depth) except? 0:
-        """A sample of a set would depend on the hash seed, so all members are read in place."""
         cdef uint64_t total = 0, code = 0
         cdef Py_ssize_t index
         cdef PyObject *member
@@ -242,7 +262,8 @@ cdef class DataHash:
                     total += code
                 else:
                     others.append(<object>member)
-        self.count += count_items(members)
-        for other in self.walk.sort_members(others) if others else ():
-            total += self.hash_value(other, 0, depth + 1, True)
+        for other in self.contents.sort_members(others) if len(others) > 1 else others:
+            total += self.hash_value(other, depth + 1, True)
+            if self.is_live:
+                break
         return mix(SET, total)

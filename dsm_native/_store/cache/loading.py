@@ -15,6 +15,7 @@ store has an older value until then. If that save fails, the caller gets its err
 from __future__ import annotations
 
 import contextlib
+import re
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -56,7 +57,7 @@ class Request:
         ttl: Duration | None = None,
         fresh: Duration | None = None,
     ) -> None:
-        self.cache, self.key, self._lifetimes = cache, key, (ttl, fresh)
+        self.cache, self.key, self.lifetimes = cache, key, (ttl, fresh)
         self.done, self.value = False, NO_VALUE
         self.version = 0  # of the entry that was read last, or of the placeholder
         self.holder: Holder | None = None  # set while the entry may list this holder
@@ -136,7 +137,7 @@ class Request:
         if self.holder is None:
             return
         try:
-            self.cache._store(self.key, loaded, self.cache._times(*self._lifetimes), self.version)
+            self.cache._store(self.key, loaded, self.cache._times(*self.lifetimes), self.version)
             self.holder = None
         except VersionConflictError:
             return
@@ -153,13 +154,18 @@ class Request:
         if self._stale is None or not isinstance(error, Exception):
             return False
         warnings.warn(
-            f"cache {self.cache.name!r} could not refresh {self.key!r} and returns the old value: "
-            f"{error!r}",
+            f"cache {self.cache.name!r} could not refresh {self._name_subject()} and returns the "
+            f"old value, because the load has raised {type(error).__name__}",
             RuntimeWarning,
             stacklevel=4,
         )
         self.done, self.value = True, self._stale.value
         return True
+
+    def _name_subject(self) -> str:
+        """A key may be a secret. That of a memoized call starts with the function's name."""
+        call = re.match(r"([\w.<>]+)@[0-9a-f]{32}:?\(", self.key) if type(self.key) is str else None
+        return f"a result of {call[1]}" if call else "a value"
 
 
 def _encloses(holder: Holder) -> bool:

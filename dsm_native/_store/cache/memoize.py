@@ -7,8 +7,11 @@ A key has the function's name, a *variant* and the arguments. The variant is a h
 fingerprint and the closure. It is recorded in the cluster before its first use, so an invalidation
 can reach all.
 
+A hit only checks that the named parts are the same objects. A miss also hashes their contents,
+before and after the call, so that no result is stored under the key of other data.
+
 A saved task holds the wrapper's code by value, so what it calls must keep its parameters. That of
-release 0.8.0 also calls `_key`.
+release 0.8.0 also calls `_key`, and that of 0.10.0 reads `unloaded`.
 """
 
 from __future__ import annotations
@@ -16,30 +19,33 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import sys
 import threading
 from collections.abc import Callable
 from functools import partial
 from posix import urandom
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native._base.validation import check_name
 from dsm_native._base.value_digest import CACHED, ByValue, digest_value, name_definition
-from dsm_native._native.caches.cache import Bindings, Calls, Omitted, Parameters, call_key
+from dsm_native._native.caches.cache import Calls, Omitted, Parameters, call_key
+from dsm_native._native.frozen.frozen import View
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.regions.reader import missing
 from dsm_native._store import attached
 from dsm_native._store.cache.cache import Cache, CacheInfo
 from dsm_native._store.cache.equal_calls import Call, are_simple, list_spellings
+from dsm_native._store.cache.guards import Guard, OutdatedError, UnkeyedError
 from dsm_native._store.cache.loading import Request, obtain_async
 from dsm_native._store.cache.opening import open_cache
 from dsm_native._store.cache.settings import CacheSettings, check_cache_name, optional_seconds
 from dsm_native._store.cache.variants import add_note, has_note, list_variants, record_variant
 from dsm_native._stored import stably_named
-from dsm_native._values.frozen.bytecode import summarize
-from dsm_native._values.frozen.fingerprint import MEMOIZED_VERSION, Fingerprint
-from dsm_native._values.frozen.program import ABSENT
+from dsm_native._values.fingerprints.bytecode import summarize
+from dsm_native._values.fingerprints.contents import MEMOIZED_VERSION
+from dsm_native._values.fingerprints.fingerprint import Fingerprint
+from dsm_native._values.fingerprints.paths import is_definition
+from dsm_native._values.fingerprints.program import is_deferred, is_lazy_settings
 from dsm_native.exceptions import (
     ArgumentTypeError,
     ClusterNotFoundError,
@@ -60,15 +66,8 @@ _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 _FORWARDING = [inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD]
 _WRITTEN_MAX = 240  # the most characters in a call's key
 _DEFINITIONS_MAX = 256  # whose fingerprints a process retains for arguments
-_OBJECTS_MAX = 100_000  # of a container that counts in full
 _OBJECTS = "objects"  # the note that a call has had arguments that are not simple
-_UNKNOWN: tuple[str | None, Bindings | None] = None, None
 _MISSING: Any = missing()
-_walk = partial(Fingerprint, limit=_OBJECTS_MAX, has_late_data=True)
-
-
-class _UnkeyedError(BaseException):
-    """Carries a result past the cache, because its key lacks the data of a module."""
 
 
 @stably_named
@@ -111,6 +110,10 @@ class _ByClosure(ByValue):
         self.seen: list[FunctionType] = []
 
     def persistent_id(self, value: Any) -> Any:
+        if (kind := type(value)) in _PLAIN:
+            return None
+        if is_deferred(kind) and not (issubclass(kind, View) or is_lazy_settings(kind)):
+            raise TypeError("the pickle of a lazy object may run a query")
         if isinstance(value, ModuleType):
             return value.__name__
         if isinstance(value, _LOCKS):  # results do not depend on which object it is
@@ -126,26 +129,8 @@ class _ByClosure(ByValue):
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # an empty cell
                 bound.append(cell.cell_contents)
-        return self.describe(value, bound)
-
-    def describe(self, function: FunctionType, bound: list[Any]) -> Any:
-        code = summarize(function.__code__).digest if function.__name__ == "<lambda>" else None
-        return name_definition(function), code, bound
-
-
-class _ByOwnCode(_ByClosure):
-    """Gives the variant in the stored keys of releases before 0.9.0, so it must never change."""
-
-    def persistent_id(self, value: Any) -> Any:
-        if isinstance(value, CodeType):
-            return value.co_code, value.co_consts, value.co_names
-        return super().persistent_id(value)
-
-    def identify(self, definition: Any) -> None:
-        return None
-
-    def describe(self, function: FunctionType, bound: list[Any]) -> Any:
-        return name_definition(function), [function.__code__, *bound]
+        code = summarize(value.__code__).digest if value.__name__ == "<lambda>" else None
+        return name_definition(value), code, bound
 
 
 def _key(
@@ -190,15 +175,6 @@ def _identity(function: Callable[..., Any], variant: str) -> str:
     return f"{name_definition(function)}@{variant}"
 
 
-def _watch(*fingerprints: Fingerprint) -> Bindings:
-    variables = [
-        (owner, {name: _MISSING if it is ABSENT else it for name, it in values.items()})
-        for code in fingerprints
-        for owner, values in code.bindings.values()
-    ]
-    return Bindings(variables, [it for code in fingerprints for it in code.functions])
-
-
 def _read_parameters(function: Callable[..., Any]) -> Parameters:
     """Return how to bind a call.
 
@@ -228,10 +204,12 @@ def _is_literal(value: Any) -> bool:
 
 
 class _Keys:
-    """Computes the keys of a function in one cache, for as long as the bindings are current.
+    """Computes the keys of a function in one cache, for as long as its guard is current.
 
     Any thread may use it. A race only repeats work.
     """
+
+    unloaded = True  # so the wrapper of release 0.10.0 calls `obtain`
 
     def __init__(self, subject: _Subject, cache: Cache[str, Any]) -> None:
         self._subject, self.cache = subject, cache
@@ -239,11 +217,12 @@ class _Keys:
         has_code = subject.version is None
         roots = (subject.function, subject.key) if has_code else ()
         self._name = name_definition(subject.function)
-        self.bindings = _watch(code := _walk(*roots, imports_for=subject.function))
-        self.unloaded = code.unloaded
+        self.guard = Guard((code := Fingerprint(*roots, may_skip=True)).watch)
         variant = self._create_variant(subject.version, has_code and code.digest)
-        variant = self._check_sources(variant, code)
-        recorded = self._record(variant, partial(self._find_earlier, code))
+        is_builtin = inspect.isbuiltin(subject.function) and is_definition(subject.function)
+        if is_builtin and has_code and subject.key is None:  # it reaches no code and no data
+            variant = subject.closure
+        recorded = self._record(self._check_sources(variant, code))
         self._has_objects = False  # whether this process has added that note
         self.prefix = recorded or _identity(subject.function, variant)
         self.is_recorded = recorded is not None
@@ -251,21 +230,27 @@ class _Keys:
         if (key := subject.key) is not None:
             self._start += ":"
             self._normalize = lambda arguments, named: ((key(*arguments, **named),), {})
-        self.is_bound = False  # whether the native path uses these keys
-        # With the functions and classes among the arguments: the prefix, and their bindings.
-        self._extended: dict[tuple[Any, ...], tuple[str | None, Bindings | None]] = {}
+        self.is_bound = False  # whether the native path uses these keys and bindings
+        # By the functions and classes among the arguments: the prefix, and their guard.
+        self._extended: dict[tuple[Any, ...], tuple[str, Guard]] = {}
+        self._guards: dict[str, Guard] = {}  # the last one that was used for each of those prefixes
+
+    @property
+    def bindings(self) -> Any:
+        """The check of a hit."""
+        return self.guard.bindings
 
     def _create_variant(self, *parts: object) -> str:
         return digest_value(ascii((self._subject.closure, *parts)), {})
 
-    def _check_sources(self, variant: str, *codes: Fingerprint) -> str:
+    def _check_sources(self, variant: str, code: Fingerprint) -> str:
         """Set a variant apart if a model's source may be newer than the class that was loaded.
 
         That is unnecessary if this program has had the same variant before the file was written.
         """
-        if not (paths := [path for code in codes for path in code.source_files]):
+        if not (paths := [*code.source_files]):
             return variant
-        from dsm_native._values.frozen.old_code import identify_loaders
+        from dsm_native._values.fingerprints.old_code import identify_loaders
 
         program, loader = identify_loaders(paths)
         note = self._create_variant(variant, program)
@@ -275,19 +260,10 @@ class _Keys:
             return self._create_variant(variant, loader)
         return variant
 
-    def _find_earlier(self, code: Fingerprint, variants: dict[str, str]) -> str | None:
-        """Return the variant of an earlier release, if it covers all that the fingerprint does."""
-        subject = self._subject
-        if code.is_narrowed:
-            code = _walk(subject.function, subject.key, is_narrow=False)
-            if variants and not code.is_extended:
-                return variants.get(self._create_variant(None, code.digest))
-        return None if variants else subject.find_earlier_variant(code)
-
-    def _record(self, variant: str, *find_earlier: Callable[[Any], str | None]) -> str | None:
+    def _record(self, variant: str) -> str | None:
         """Return the start of a variant's keys, or None if the store is full."""
-        recorded = record_variant(self.cache, self._name, variant, *find_earlier)
-        return recorded and _identity(self._subject.function, recorded)
+        is_recorded = record_variant(self.cache, self._name, variant)
+        return _identity(self._subject.function, variant) if is_recorded else None
 
     def find(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> str | None:
         """Return the key of a call, or None if the cluster has no space to record its variant."""
@@ -303,62 +279,65 @@ class _Keys:
                 return None
         if not definitions or self._subject.version is not None:
             return key if self.is_recorded else None
-        prefix, bindings = self._extended.get(found := tuple(definitions), _UNKNOWN)
-        if bindings is None or not bindings.are_current():
-            prefix = self._extend(found)
-        return prefix and prefix + key[len(prefix) :]
-
-    def _extend(self, definitions: tuple[Any, ...]) -> str | None:
-        package = str(self._subject.function.__module__).partition(".")[0]
-        walk = partial(_walk, package=package)
-
-        def create_variant(codes: list[Fingerprint]) -> str:
-            return self._create_variant(self.prefix, sorted(it.digest for it in codes))
-
-        def find_earlier(variants: dict[str, str]) -> str | None:
-            if not any(it.is_narrowed for it in codes):
-                return None
-            earlier = [walk(it, is_narrow=False) for it in definitions]
-            is_extended = any(it.is_extended for it in earlier)
-            return None if is_extended else variants.get(create_variant(earlier))
-
-        codes = [walk(it) for it in definitions]
-        self.unloaded = self.unloaded.union(*(it.unloaded for it in codes))
-        variant = self._check_sources(create_variant(codes), *codes)
-        if (prefix := self._record(variant, find_earlier)) is None:
+        known = self._extended.get(found := tuple(definitions))
+        if not (known and known[1].is_current()) and not (known := self._extend(found)):
             return None
-        if len(self._extended) >= _DEFINITIONS_MAX:
-            self._extended.clear()
-        self._extended[definitions] = prefix, _watch(*codes)
-        return prefix
+        prefix, self._guards[known[0]] = known
+        return prefix + key[len(prefix) :]
 
-    def check_result(self, result: Any) -> Any:
-        """Return a new result, or raise _UnkeyedError if it may depend on an unloaded module."""
-        if any(name in sys.modules for name in self.unloaded):
-            self._subject.keys = None
-            raise _UnkeyedError(result)
-        return result
+    def _extend(self, definitions: tuple[Any, ...]) -> tuple[str, Guard] | None:
+        package = str(self._subject.function.__module__).partition(".")[0]
+        ordered = sorted(definitions, key=name_definition)  # they may come from a set
+        code = Fingerprint(*ordered, package=package, may_skip=True)
+        variant = self._check_sources(self._create_variant(self.prefix, code.digest), code)
+        if (prefix := self._record(variant)) is None:
+            return None
+        if max(len(self._extended), len(self._guards)) >= _DEFINITIONS_MAX:
+            self._extended, self._guards = {}, {}
+        known = self._extended[definitions] = prefix, Guard(code.watch)
+        return known
+
+    def _list_guards(self, key: str) -> list[Guard]:
+        if (prefix := key[: len(self.prefix)]) == self.prefix:
+            return [self.guard]
+        if (guard := self._guards.get(prefix)) is None:
+            raise OutdatedError
+        return [self.guard, guard]
 
     def obtain(self, key: str, arguments: tuple[Any, ...], named: Any, *times: Any) -> Any:
-        """Return the result of a call, and store it only if `check_result` accepts it."""
-        function = self._subject.function
-        try:
-            return self.cache._get_or_call(
-                key, lambda: self.check_result(function(*arguments, **named)), (), {}, *times
-            )
-        except _UnkeyedError as error:
-            return error.args[0]
+        """Return the result of a call, under a new key if its miss finds other data."""
+        keys, function = self, self._subject.function
+        while True:
+            try:
+                call: Any = function
+                for guard in keys._list_guards(key):
+                    call = partial(guard.call, guard.is_new, call)
+                return keys.cache._get_or_call(key, call, arguments, named, *times)
+            except UnkeyedError as error:
+                return error.args[0]
+            except OutdatedError:
+                self._subject.repeated += 1
+                keys = self._subject.get_keys(self.cache)
+            if not (key := keys.find(arguments, named) or ""):
+                return function(*arguments, **named)
 
-    async def obtain_async(self, request: Request, call: Callable[[], Any]) -> Any:
-        """Return the result of a call of an `async def` that has missed."""
-
-        async def compute() -> Any:
-            return self.check_result(await call())
-
-        try:
-            return await obtain_async(request, compute)
-        except _UnkeyedError as error:
-            return error.args[0]
+    async def obtain_async(self, request: Request, call: partial[Any]) -> Any:
+        """Return the result of a call of an `async def` that has missed, as `obtain` does."""
+        keys = self
+        while True:
+            try:
+                guarded = call
+                for guard in keys._list_guards(request.key):
+                    guarded = partial(guard.call_async, guard.is_new, guarded)
+                return await obtain_async(request, guarded)
+            except UnkeyedError as error:
+                return error.args[0]
+            except OutdatedError:
+                self._subject.repeated += 1
+                keys = self._subject.get_keys(self.cache)
+            if (key := keys.find(call.args, call.keywords)) is None:
+                return await call()
+            request = Request(self.cache, key, *request.lifetimes)
 
     def list_all(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> list[str]:
         """Return the keys that a call with equal arguments may have, under every variant."""
@@ -393,9 +372,10 @@ class _Keys:
 
 @stably_named
 class _Subject:
-    """A memoized function with its settings. Saved tasks hold its attributes, except `keys`."""
+    """A memoized function with its settings. Saved tasks hold its attributes, except two."""
 
     keys: _Keys | None = None
+    repeated = 0  # the misses that have found other data, and so have started again
 
     def __init__(
         self, function: Callable[..., Any], key: Callable[..., Any] | None, version: str | None
@@ -404,35 +384,32 @@ class _Subject:
         self.unique, self.closure = urandom(16).hex(), ""
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "keys"}
+        return {
+            name: value for name, value in vars(self).items() if name not in ("keys", "repeated")
+        }
 
     def get_keys(self, cache: Cache[str, Any]) -> _Keys:
         """Return the keys for the code that a call would run now."""
         keys = self.keys
-        if keys and keys.cache is cache and keys.is_recorded and keys.bindings.are_current():
-            return keys
+        if keys and keys.cache is cache and keys.is_recorded:
+            if keys.guard.bindings.are_current():
+                keys.guard.is_new = False
+                return keys
+            if keys.guard.is_current():
+                keys.is_bound = False
+                return keys
         # This waits for the first call, because the closure may be set after the `def`.
-        self.closure = self.closure or self._digest(_ByClosure) or self.unique
+        self.closure = self.closure or self._digest_closure() or self.unique
         keys = self.keys = _Keys(self, cache)
         return keys
 
-    def find_earlier_variant(self, code: Fingerprint) -> str | None:
-        """Return the variant of earlier releases, if it covers all that the fingerprint does."""
-        if self.version is not None or not code.covers_only(self.function):
-            return None
-        with contextlib.suppress(TypeError):  # some built-in functions have no signature
-            parameters = inspect.getfullargspec(self.function)
-            if parameters.varargs and parameters.kwonlyargs:  # their places in a key have changed
-                return None
-        return self._digest(_ByOwnCode)
-
-    def _digest(self, by: type[_ByClosure]) -> str | None:
+    def _digest_closure(self) -> str | None:
         """Functions of one `def` differ in their closures and defaults, and methods in objects."""
         plain = inspect.unwrap(
             self.function, stop=lambda it: inspect.isfunction(it) or inspect.ismethod(it)
         )
         try:
-            return digest_value(plain, {}, by)
+            return digest_value(plain, {}, _ByClosure)
         except Exception:  # so only the copies of this function share its results
             return None
 
@@ -460,7 +437,10 @@ class Memoized(Protocol[P, R_co]):
         """Return this function's hits and misses in this process, and the size of the cache."""
 
     def cache_clear(self) -> None:
-        """Drop all results of this function in all processes, and reset this process's counts."""
+        """Drop all results of this function in all processes, and reset this process's counts.
+
+        This process also takes the fingerprint again, so it notices every change of its data.
+        """
 
     def cache_invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
         """Drop the results for equal arguments in all processes, whatever code has computed them.
@@ -497,7 +477,7 @@ def memoize(
 
     It works on `async def` too. Errors are raised and not cached. Strings, bytes and numbers are
     compared by value, and other arguments by their pickle. A result belongs to the code that has
-    computed it: the function, and the program's code and settings that it uses.
+    computed it: the function, and all code and data that it reaches by name.
 
     The decorated function has `cache_info()`, `cache_clear()` and `__wrapped__`, as with
     `functools.lru_cache`. Its `cache_invalidate(*args, **kwargs)` drops the results of equal calls.
@@ -553,25 +533,28 @@ def _memoized(
     call_natively = calls.call
 
     def called(*arguments: Any, **named: Any) -> Any:
-        if (found := call_natively(arguments, named)) is not _MISSING:
-            return found
+        try:
+            if (found := call_natively(arguments, named)) is not _MISSING:
+                return found
+        except UnkeyedError as error:
+            return error.args[0]
+        except OutdatedError:
+            subject.repeated += 1
         keys = subject.get_keys(cache := place.open())
-        if not keys.is_bound and keys.is_recorded and not keys.unloaded:
-            calls.bind(cache, keys.prefix, function, ttl, fresh, keys.parameters, keys.bindings)
-            keys.is_bound = True
+        if not keys.is_bound and keys.is_recorded:
+            keys.is_bound, guarded = True, partial(keys.guard.call, False, function)
+            calls.bind(cache, keys.prefix, guarded, ttl, fresh, keys.parameters, keys.bindings)
         if (key := keys.find(arguments, named)) is None:
             return function(*arguments, **named)
-        if keys.unloaded:
-            return keys.obtain(key, arguments, named, ttl, fresh)
-        return cache._get_or_call(key, function, arguments, named, ttl, fresh)
+        found = cache._cached(key)
+        return keys.obtain(key, arguments, named, ttl, fresh) if found is _MISSING else found
 
     def keyed(*arguments: Any, **named: Any) -> Any:  # `key=` has no native path
         keys = subject.get_keys(cache := place.open())
         if (key := keys.find(arguments, named)) is None:
             return function(*arguments, **named)
-        if keys.unloaded:
-            return keys.obtain(key, arguments, named, ttl, fresh)
-        return cache._get_or_call(key, function, arguments, named, ttl, fresh)
+        found = cache._cached(key)
+        return keys.obtain(key, arguments, named, ttl, fresh) if found is _MISSING else found
 
     async def awaited(*arguments: Any, **named: Any) -> Any:
         keys = subject.get_keys(cache := place.open())
@@ -584,11 +567,15 @@ def _memoized(
         return found
 
     def cache_info() -> CacheInfo:
-        return place.open().cache_info()
+        info = place.open().cache_info()
+        return info._replace(misses=max(info.misses - subject.repeated, 0))
 
     def cache_clear() -> None:
         cache = place.open()
         cache._reset_counts()
+        subject.repeated = 0
+        if keys := subject.keys:
+            keys.guard.expire()
         cache.invalidate(*cache._stored_keys(_identity(function, "")))
 
     def cache_invalidate(*arguments: Any, **named: Any) -> None:

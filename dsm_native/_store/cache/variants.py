@@ -3,15 +3,13 @@
 A process records a variant before it computes a result under it. The list is never evicted, and
 checkpoints hold it with the results. It stops growing at a limit, and then stands for any variant.
 
-A variant may take over the results of an earlier release. Its entry is then `VARIANT=EARLIER`, and
-its keys have the earlier variant.
+The entry `VARIANT=EARLIER` of an earlier release stands for keys with the second variant.
 
 A function also has a short list of *notes*, of which the oldest are dropped.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from dsm_native._store.cache.cache import Cache
@@ -25,42 +23,28 @@ _VARIANTS = "\0variants:"  # followed by the names of a cache and a function, as
 _NOTES, _NOTES_MAX = "\0notes:", 32  # likewise
 
 
-def record_variant(
-    cache: Cache[Any, Any],
-    function: str,
-    variant: str,
-    find_earlier: Callable[[dict[str, str]], str | None] = lambda _: None,
-) -> str | None:
-    """Add a variant to the list of a function.
-
-    `find_earlier` gets the variant in the keys of each listed one, and returns one to take over.
-
-    Returns:
-        The variant to write in keys, or None if the store is full.
-    """
+def record_variant(cache: Cache[Any, Any], function: str, variant: str) -> bool:
+    """Add a variant to the list of a function. Return False if the store is full."""
     key = f"{_VARIANTS}{cache.name}\0{function}"
 
-    def attempt() -> str:
+    def attempt() -> bool:
         known, version = versioned(region := cached_region(cache._handle, BOUNDS), key, "")
-        if variant in (variants := _parse(known)) or len(variants) >= VARIANTS_MAX:
-            return variants.get(variant, variant)
-        earlier = find_earlier(variants)
-        entry = f"{variant}={earlier}" if earlier else variant
-        region.put(key, f"{known} {entry}", if_version=version)
-        return earlier or variant
+        if variant not in (variants := _parse(known)) and len(variants) < VARIANTS_MAX:
+            region.put(key, f"{known} {variant}", if_version=version)
+        return True
 
     try:
         return until_unchanged(attempt)
     except (StoreFullError, LimitError):
         cache._warn_full()
-        return None
+        return False
 
 
 def list_variants(cache: Cache[Any, Any], function: str) -> list[str] | None:
     """Return the variants of a function, or None if the list may be incomplete."""
     key = f"{_VARIANTS}{cache.name}\0{function}"
     variants = _parse(lookup(cache._handle, BOUNDS, key, ""))
-    return [*dict.fromkeys(variants.values())] if len(variants) < VARIANTS_MAX else None
+    return [*dict.fromkeys(variants)] if len(variants) < VARIANTS_MAX else None
 
 
 def add_note(cache: Cache[Any, Any], subject: str, note: str) -> bool:
@@ -85,5 +69,5 @@ def has_note(cache: Cache[Any, Any], subject: str, note: str) -> bool:
     return note in lookup(cache._handle, BOUNDS, f"{_NOTES}{cache.name}\0{subject}", "").split()
 
 
-def _parse(entries: str) -> dict[str, str]:
-    return {it.partition("=")[0]: it.rpartition("=")[2] for it in entries.split()}
+def _parse(entries: str) -> list[str]:
+    return [it.rpartition("=")[2] for it in entries.split()]

@@ -1,20 +1,21 @@
 """Decides whether a frozen file was built by the same code, and from the same paths.
 
-A file of `save_frozen` or of an earlier release records neither, or has a fingerprint that covers
-less. Its first open with `build` stores both in a hidden file, so that later changes count.
+A file of `save_frozen` or of a release before 0.9.0 records neither. Its first open with `build`
+stores both in a hidden file, so that later changes count.
 """
 
 from __future__ import annotations
 
+import functools
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from dsm_native._native.frozen.frozen import hash_bytes
-from dsm_native._values.frozen.bytecode import hash_text
+from dsm_native._values.fingerprints.bytecode import hash_text, summarize
+from dsm_native._values.fingerprints.fingerprint import Fingerprint
 from dsm_native._values.frozen.file_format import FrozenFile
-from dsm_native._values.frozen.fingerprint import CodeFingerprint, Fingerprint
 from dsm_native._values.frozen.proofs import (
     Proofs,
     hash_fields,
@@ -22,7 +23,6 @@ from dsm_native._values.frozen.proofs import (
     read_hidden,
     write_hidden,
 )
-from dsm_native._values.frozen.recent_builds import RecentBuild
 from dsm_native._values.frozen.sources import Source
 
 _SUFFIX = ".origin.stamps"  # earlier releases ignore this ending among their sources
@@ -34,26 +34,19 @@ class Origin:
 
     Args:
         build: The function.
-        location: The absolute path of the file.
         passed: By its absolute path, each source as the program has passed it.
     """
 
-    def __init__(self, build: Callable[[], Any], location: str, passed: dict[str, str]) -> None:
-        self._build, self._location, self._passed = build, location, passed
+    def __init__(self, build: Callable[[], Any], passed: dict[str, str]) -> None:
+        self._build, self._passed = build, passed
         self._code: Fingerprint | None = None
-        self._recent: RecentBuild | None = None
         self._fingerprint: tuple[int, int | None] | None = None
-
-    def _get_recent(self) -> RecentBuild:
-        self._recent = self._recent or RecentBuild(self._build, self._location)
-        return self._recent
 
     @property
     def code(self) -> Fingerprint:
         """The fingerprint of `build`, as of the first use."""
         if self._code is None:
             self._code = Fingerprint(self._build)
-            self._get_recent().remember(self._code)
         return self._code
 
     def hash_code(self) -> tuple[int, int | None]:
@@ -61,17 +54,27 @@ class Origin:
         self._fingerprint = self._fingerprint or (self.code.digest, self._hash_source())
         return self._fingerprint
 
-    def _hash_source(self, walk: type[Fingerprint] = Fingerprint) -> int | None:
-        from dsm_native._values.frozen.syntax import Sources
+    def _hash_source(self) -> int | None:
+        from dsm_native._values.fingerprints.syntax import Sources
 
-        sources = Sources()
-        code = walk(self._build, hash_code=sources.hash_code)
-        return code.digest if sources.is_complete else None
+        digest = self.code.hash_with((sources := Sources()).hash_code)
+        return digest if sources.is_complete else None
+
+    @contextmanager
+    def watch_build(self) -> Iterator[Callable[[], bool]]:
+        """Yield a function that ends the build. It returns False if other code changed data."""
+        watch = self.code.watch
+        end = functools.cache(functools.partial(watch.end_call, watch.start_call(), None))
+        try:
+            yield end
+        finally:
+            end()
 
     def list_labels(self) -> str:
         """Return a line for each variable and definition: a short hash, and its label."""
         codes: dict[str, int] = {}
-        for label, description in self.code.labeled:
+        digests = [(label, summarize(it).digest) for label, it in self.code.codes]
+        for label, description in (it for it in self.code.labeled + digests if it[0]):
             label = label.encode("unicode_escape").decode()[:_LABEL_CHARACTERS_MAX]
             if label in codes or len(codes) < _LABELS_MAX:
                 codes[label] = hash_text(ascii((codes.get(label), description)))
@@ -98,7 +101,7 @@ class Origin:
 
     def list_paths(self, sources: list[Source]) -> list[str | None]:
         """Return each source as it was passed, or None for the file of a loaded module."""
-        from dsm_native._values.frozen.old_code import list_loaded_files
+        from dsm_native._values.fingerprints.old_code import list_loaded_files
 
         loaded = list_loaded_files()
 
@@ -117,8 +120,6 @@ class Origin:
 
     def has_same_code(self, file: FrozenFile, recorded: Any, proofs: Proofs) -> bool:
         """Compare with a result of `hash_code`, which may be from another version of Python."""
-        if self._code is None and recorded[0] == self._get_recent().recall():
-            return True
         if recorded[0] == self.code.digest:
             return True
         if recorded[1] is None:
@@ -128,13 +129,6 @@ class Origin:
         if is_same := bool(recorded[1] == self.hash_code()[1]):
             proofs.add(proof)
         return is_same
-
-    def accepts_earlier(self, recorded: Any) -> bool:
-        """Compare with a fingerprint of release 0.9.0, or trust one that cannot be computed."""
-        code = CodeFingerprint(self._build)
-        if code.is_extended or recorded[0] == code.digest:
-            return True
-        return recorded[1] is not None and recorded[1] == self._hash_source(CodeFingerprint)
 
     def infer_paths(self, file: FrozenFile, sources: list[Source]) -> list[str | None]:
         """Return the `paths` of a file that has only the absolute ones, or not even those."""
@@ -155,7 +149,7 @@ class Origin:
         return paths
 
     def adopt(self, file: FrozenFile, paths: list[str | None]) -> None:
-        """Record that a file has this origin, in place of an earlier one or none."""
+        """Record that a file without a fingerprint has this origin."""
         fields = f"{file.code} {self.list_labels()}", *self.hash_code(), *paths
         data = os.fsencode("\0".join("" if it is None else str(it) for it in fields))
         checksum = b"%016x" % hash_bytes(data)
@@ -165,23 +159,19 @@ class Origin:
 def read_origin(file: FrozenFile) -> dict[str, Any] | None:
     """Return a dict with the `fingerprint`, the `labels` and the `paths` of a file, or None."""
     manifest = file.manifest
-    if manifest["paths"] is not None and (manifest["labels"] or not manifest["fingerprint"]):
+    if manifest["paths"] is not None:
         return manifest
-    earlier = None if manifest["paths"] is None else manifest
     for data in read_hidden(file.location, _SUFFIX):
         if data.startswith(b"%016x" % hash_bytes(data[16:])) and data.count(b"\0") >= 2:
             start, compiled, portable, *paths = os.fsdecode(data[16:]).split("\0")
             code, _, labels = start.partition(" ")
             if code == str(file.code):
-                origin = {
+                return {
                     "fingerprint": (int(compiled), int(portable) if portable else None),
                     "labels": labels or None,
                     "paths": [path or None for path in paths],
                 }
-                if labels:
-                    return origin
-                earlier = earlier or origin
-    return earlier
+    return None
 
 
 def remove_origin(location: str) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
 
 from dsm_native._base.log import inform, warn
@@ -184,7 +184,7 @@ def open_frozen(
     Args:
         path: The frozen file. No other kind of file is ever replaced.
         build: A function without arguments that returns the value. The file is out of date after
-            an edit of it, or of the program's code and settings that it uses.
+            a change of it, or of the code and data that it reaches by name.
         sources: The files and directories that `build` reads. The frozen file is out of date if a
             file among them has changed, appeared or vanished, or is passed by another path. The
             modules that define stored classes count without being listed.
@@ -211,7 +211,6 @@ def open_frozen(
     Raises:
         FileNotFoundError: If a source is missing, or the file is and there is no `build`.
         UsageError: If the file is not a frozen file, or is out of date and there is no `build`.
-            Also if only code has changed, and `build` now returns an empty container.
         CorruptError: If the file is truncated or corrupt, and there is no `build`.
         NewerFormatError: If only a later release can read the file.
         ValueTypeError: If the file needs `allow_pickle`.
@@ -283,9 +282,7 @@ class _Request:
         self._path, self._location = path, _make_absolute(path)
         self._sources, self._version = sources, version and str.__str__(version)
         self._reason = ""  # for which the last check has called for a build
-        # That check may have found a file that cannot be loaded, or whose data is still current.
-        self._failure: Exception | None = None
-        self._of_other_code: FrozenFile | None = None
+        self._failure: Exception | None = None  # if that check could not load the file
         self._foreign: dict[str, Any] | None = None  # its manifest, if the modules differ
 
     def open(self) -> Any:
@@ -301,7 +298,7 @@ class _Request:
 
     def open_or_build(self, build: Callable[[], Any]) -> Any:
         """Return the value, after this process or another one has built a current file."""
-        self._origin = Origin(build, self._location, self._sources)
+        self._origin = Origin(build, self._sources)
         while not (found := self._try_current()):
             if found := self._try_build(build):
                 break
@@ -328,30 +325,25 @@ class _Request:
         if manifest["is_suspect"]:
             return "it is empty, and was built with an iterator as `sources`"
         sources = inspect_sources(self._sources, self._location, manifest)
-        if len(sources) != len(records := manifest["sources"]):
-            return f"it was built from {len(records)} sources instead of {len(sources)}"
         origin = read_origin(file) if self._version is None or manifest["paths"] else None
-
-        def list_paths() -> list[str | None]:
-            return origin["paths"] if origin else self._origin.infer_paths(file, sources)
-
-        if self._version is None and (change := self._origin.find_move(sources, list_paths())):
-            return change
-        if change := _find_inner_move(sources, manifest):
-            return change
-        if change := find_change(sources, records, proofs):
-            data = [index for index, path in enumerate(list_paths()) if path is not None]
-            if len(data) == len(sources) or find_change(
-                [sources[it] for it in data], [records[it] for it in data], proofs
-            ):
-                return change
+        change = self._find_source_change(file, sources, origin, proofs)
         if change := change or self._find_code_change(file, origin, proofs):
-            self._of_other_code = self._of_other_code or file
             return change
-        if self._version is None and not (origin and origin["labels"]):
-            self._origin.adopt(file, list_paths())
+        if self._version is None and origin is None:
+            self._origin.adopt(file, self._origin.infer_paths(file, sources))
         proofs.save(file.count_sources())
         return None
+
+    def _find_source_change(
+        self, file: FrozenFile, sources: list[Source], origin: dict[str, Any] | None, proofs: Proofs
+    ) -> str | None:
+        if len(sources) != len(records := file.manifest["sources"]):
+            return f"it was built from {len(records)} sources instead of {len(sources)}"
+        if self._version is None:
+            paths = origin["paths"] if origin else self._origin.infer_paths(file, sources)
+            if change := self._origin.find_move(sources, paths):
+                return change
+        return _find_inner_move(sources, file.manifest) or find_change(sources, records, proofs)
 
     def _find_code_change(
         self, file: FrozenFile, origin: dict[str, Any] | None, proofs: Proofs
@@ -364,16 +356,13 @@ class _Request:
                 self._foreign = self._foreign or manifest
                 return change
         if manifest["code_changed_ns"] is not None:
-            from dsm_native._values.frozen.old_code import has_newer_code
+            from dsm_native._values.fingerprints.old_code import has_newer_code
 
             if has_newer_code(self._location, manifest["code_changed_ns"]):
                 return "it was built by a process that may have run older code"
         if origin is None or (recorded := origin["fingerprint"]) is None:
             return None
-        if origin["labels"] is None:
-            is_same = self._origin.accepts_earlier(recorded)
-        else:
-            is_same = self._origin.has_same_code(file, recorded, proofs)
+        is_same = self._origin.has_same_code(file, recorded, proofs)
         return None if is_same else self._origin.explain_change(origin["labels"])
 
     def _find_spare(self) -> FrozenFile | None:
@@ -404,7 +393,7 @@ class _Request:
         return _retry_stale(self._find_current)
 
     def _find_current(self) -> list[Any]:
-        self._failure = self._of_other_code = self._foreign = None
+        self._failure = self._foreign = None
         self._reason = "it is missing"
         try:
             with ExplainingErrors("open", self._path):
@@ -454,9 +443,13 @@ class _Request:
             started, reason = time.monotonic(), self._report_failure() or self._reason
             inform("open_frozen() builds %r, because %s", self._path, reason)
             bytes_before = read_private_bytes()
-            self._write(draft, build)
+            is_empty = self._write(draft, build)
             with explaining:
                 draft.flush()
+                if is_empty and self._must_stay():
+                    inform("open_frozen() keeps %r, because the result is empty", self._path)
+                    self.by_path = False  # the path has another value
+                    return [self._load(FrozenFile(draft.path, self._path), is_own=True)]
             # Another host may have finished first. Its jobs could lose a file that we replace.
             if not (draft.is_overtaken() and (found := self._try_current())):
                 with explaining:
@@ -472,14 +465,17 @@ class _Request:
         sources = inspect_sources(self._sources, self._location)
         return find_access((path for it in sources for path in it.list_files()), self._location)
 
-    def _write(self, draft: Draft, build: Callable[[], Any]) -> None:
-        """Fill the draft."""
+    def _write(self, draft: Draft, build: Callable[[], Any]) -> bool:
+        """Fill the draft. Return whether the value is an empty container."""
         from dsm_native._values.frozen.file_writer import write_draft
         from dsm_native._values.frozen.spares import update_spares
 
         def describe(contents: Contents) -> dict[str, Any]:
-            if contents.is_empty():
-                self._check_empty_result(bool(sources))
+            nonlocal is_empty
+            if (is_empty := contents.is_empty()) and sources and is_iterator:
+                raise self._refuse_iterator("`build` has returned no items")
+            if end_build and not end_build():  # other code has changed its data meanwhile
+                code["fingerprint"] = 0, None
             origin = self._describe_origin(contents, sources, records)
             environments = update_spares(self._location, draft, self._foreign, origin["modules"])
             return origin | code | {"environments": environments}
@@ -487,14 +483,22 @@ class _Request:
         def read_sources() -> tuple[list[Source], list[Record]]:
             return (found := inspect_sources(self._sources, self._location)), record_sources(found)
 
-        if isinstance(self.listing, Iterator) and id(self.listing) in self._origin.code.ignored:
+        is_iterator = isinstance(self.listing, Iterator)
+        if (
+            is_iterator
+            and self._version is None
+            and id(self.listing) in self._origin.code.watch.parts
+        ):
             raise self._refuse_iterator("`build` uses it too")
         code: dict[str, Any] = {"fingerprint": None}
         if self._version is None:
             code = {"fingerprint": self._origin.hash_code(), "labels": self._origin.list_labels()}
         with (explaining := ExplainingErrors("build", self._path)):
             sources, records = _retry_stale(read_sources)
-        write_draft(draft, explaining, build(), self.options, describe)
+        is_empty = False
+        with self._origin.watch_build() if self._version is None else nullcontext() as end_build:
+            write_draft(draft, explaining, build(), self.options, describe)
+        return is_empty
 
     def _refuse_iterator(self, sign: str) -> UsageError:
         return UsageError(
@@ -502,17 +506,14 @@ class _Request:
             f"in `sources`, and {sign}; pass a directory or a list as `sources`"
         )
 
-    def _check_empty_result(self, has_sources: bool) -> None:
-        """Raise if a build has most likely lacked its input."""
-        if has_sources and isinstance(self.listing, Iterator):
-            raise self._refuse_iterator("`build` has returned no items")
-        with suppress(CorruptError):
-            if self._of_other_code is not None and self._of_other_code.has_items():
-                raise UsageError(
-                    f"cannot replace the frozen file {self._path!r}: only code has changed, and "
-                    "`build` has returned no items, so the file may be the only copy of its data; "
-                    "repair `build`, omit it to open the file, or delete the file"
-                )
+    def _must_stay(self) -> bool:
+        """Return whether the file has items and the same sources, so it may be their only copy."""
+        with suppress(FileNotFoundError, CorruptError):
+            file = FrozenFile(self._location, self._path)
+            sources = inspect_sources(self._sources, self._location, file.manifest)
+            origin, proofs = read_origin(file), Proofs(self._location)
+            return file.has_items() and not self._find_source_change(file, sources, origin, proofs)
+        return False
 
     def _report_failure(self) -> str | None:
         """Log why the old file cannot be loaded, and release it. Return a reason for the build."""
@@ -531,7 +532,7 @@ class _Request:
         self, contents: Contents, sources: list[Source], records: list[Record]
     ) -> dict[str, Any]:
         """Return the keys of the manifest that say when a finished build is out of date."""
-        from dsm_native._values.frozen.old_code import date_old_code
+        from dsm_native._values.fingerprints.old_code import date_old_code
         from dsm_native._values.frozen.source_modules import record_modules
 
         for source in discard_changed(sources, records, self._location):

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from types import FunctionType
 from typing import Any
 
+from dsm_native._values.fingerprints.late_imports import locate_module
 from dsm_native._values.frozen.file_format import read_status
 from dsm_native._values.frozen.proofs import Proofs
 from dsm_native._values.frozen.sources import Record, Source, find_change, record_sources
@@ -93,28 +94,3 @@ def _inspect_module(name: str, last_path: str = "") -> Source | None:
         return Source(path := os.path.abspath(path), read_status(path)) if path else None
     except OSError:  # it is built in, is in an archive, or was removed
         return None
-
-
-def locate_module(name: str, last_path: str) -> str:
-    """Return the file that an import would use, or "". `sys.path` may not have the package yet."""
-    if name in sys.modules:
-        return getattr(sys.modules[name], "__file__", None) or ""
-    parts, folders, path = name.split("."), None, ""
-    for count, part in enumerate(parts, 1):
-        if (prefix := ".".join(parts[:count])) in sys.modules:
-            folders = getattr(sys.modules[prefix], "__path__", [])
-            continue
-        try:
-            spec = _find_spec(prefix, folders)
-        except KeyError:  # the spec of a namespace package needs its imported parent
-            folders = [os.path.join(folder, part) for folder in folders or ()]
-            continue
-        if spec is None:
-            return last_path if count == 1 else ""
-        path, folders = spec.origin or "", spec.submodule_search_locations or []
-    return path
-
-
-def _find_spec(name: str, folders: list[str] | None) -> Any:
-    specs = (it.find_spec(name, folders, None) for it in sys.meta_path if hasattr(it, "find_spec"))
-    return next(filter(None, specs), None)

@@ -22,7 +22,11 @@ class Program:
     def __init__(self, cluster, folder, monkeypatch, label):
         self._folder, self._monkeypatch = folder, monkeypatch
         self._memoize = dsm.memoize(label, cluster=cluster)
-        self.runs = []
+        self._started = []  # the list `runs` of each start
+
+    @property
+    def runs(self):
+        return [it for runs in self._started for it in runs]
 
     def write(self, settings, body, kind="def"):
         for name, text in zip(MODULES, (settings, HELPER), strict=True):
@@ -35,7 +39,8 @@ class Program:
         self.stop()
         self._monkeypatch.setenv("LATE_VAT", str(vat))
         module = types.ModuleType("late_program")
-        module.runs = self.runs
+        module.runs = []
+        self._started.append(module.runs)
         exec(self._source, vars(module))
         return self._memoize(module.price)
 
@@ -79,54 +84,30 @@ def test_computed_setting_counts_and_an_equal_one_shares_the_result(program, set
 @pytest.mark.parametrize(
     "body", ["from late_settings import VAT as vat", "import late_helper as h; vat = h.vat()"]
 )
-def test_literal_setting_needs_no_import_until_the_program_assigns_it(program, body):
-    program.write("import logging\nlog = logging.getLogger()\nVAT = 1", body)
-    assert [(price := program.start())(), price(), program.start()()] == [1, 1, 1]
-    assert (len(program.runs), "late_settings" in sys.modules) == (1, False)
-    for price in program.start(), program.start():
-        price()
+def test_assigned_setting_counts_at_once(program, body):
+    program.write("VAT = 1", body)
+    for _ in range(2):
+        assert (price := program.start())() == 1
         importlib.import_module("late_settings").VAT = 2
         assert price() == 2
-        importlib.import_module("late_settings").VAT = 3
-        assert price() == 3
-    assert len(program.runs) == 3
+    assert len(program.runs) == 2
 
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
-def test_conditional_import_runs_only_in_the_call_that_needs_it(program, kind):
+def test_module_of_a_conditional_import_counts_by_its_source(program, kind):
     def call(n):
         return price(n) if kind == "def" else asyncio.run(price(n))
 
-    program.write(f"VAT = {VARIABLE}", "vat = 0; if n: from late_settings import VAT as vat", kind)
-    for vat in 1, 2:
-        price = program.start(vat)
+    for vat in 1, 22:
+        program.write(f"VAT = {vat}", "vat = 0; if n: from late_settings import VAT as vat", kind)
+        price = program.start()
         assert (call(0), "late_settings" in sys.modules) == (0, False)
-        assert [call(1), call(1), call(1)] == [vat] * 3
-    assert len(program.runs) == 1 + 2 * 2  # the call that imports the module is not stored
+        assert [call(1), call(1)] == [vat] * 2
+    assert len(program.runs) == 4
 
 
-@pytest.mark.parametrize(
-    ("body", "is_imported"),
-    [
-        ("import colorsys; from late_settings import VAT as vat; colorsys.ONE_THIRD", False),
-        ("from colorsys import ONE_THIRD as t; from late_settings import VAT as vat; t + 1", False),
-        ("from late_settings import VAT as vat; import colorsys", False),
-        ("import colorsys; from late_settings import VAT as vat", True),
-    ],
-)
-def test_hit_imports_a_library_only_for_its_effects_on_a_setting(program, body, is_imported):
-    program.write(f"VAT = {VARIABLE}", body)
+def test_hit_imports_no_library(program):
+    program.write(f"VAT = {VARIABLE}", "import colorsys; from late_settings import VAT as vat")
     assert program.start()() == 1
     del sys.modules["colorsys"]
-    assert (program.start()(), len(program.runs), "colorsys" in sys.modules) == (1, 1, is_imported)
-
-
-def test_arithmetic_and_a_pattern_count_as_literals(program):
-    body = "n += 1; import late_settings as s; vat = len(s.WORD.findall('a b')) * s.DAY"
-    program.write("import re\nWORD = re.compile('[a-z]')\nDAY = 24 * 3600", body)
-    assert [program.start()(), (price := program.start())()] == [2 * 86400] * 2
-    assert "late_settings" not in sys.modules
-    settings = importlib.import_module("late_settings")
-    assert (price(), len(program.runs)) == (2 * 86400, 1)
-    settings.WORD = settings.re.compile("a")
-    assert price() == 86400
+    assert (program.start()(), len(program.runs), "colorsys" in sys.modules) == (1, 1, False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copyreg
 import datetime
 import functools
 import inspect
@@ -23,9 +24,8 @@ from processes import environment, eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.caches.cache import call_key
-from dsm_native._store.cache import memoize, variants
+from dsm_native._store.cache import variants
 from dsm_native._store.cache.settings import CacheSettings
-from dsm_native._values.frozen.fingerprint import Fingerprint
 
 calls = []
 
@@ -319,6 +319,13 @@ def test_invalidation_of_simple_arguments_leaves_the_other_results():
         assert calls == expected
 
 
+def test_key_of_an_enum_member_does_not_depend_on_its_pickle(monkeypatch):
+    kind(uuid.SafeUUID.safe)
+    monkeypatch.setitem(copyreg.dispatch_table, uuid.SafeUUID, lambda it: (str, (it.name,)))
+    kind(uuid.SafeUUID.safe)
+    assert len(calls) == 1
+
+
 def bind_all(a, b=1, /, c=(0.0,), *rest, d=True, **named):
     calls.append(None)
     return repr((a, b, c, rest, d, sorted(named.items())))
@@ -375,24 +382,6 @@ def test_replaced_table_of_handlers_counts_at_once():
     assert (shop := define(source))["price"]() == 1
     exec("RULES = {'a': lambda: 2}", shop)
     assert shop["price"]() == 2
-
-
-def test_setting_counts_when_its_name_is_bound_again_and_not_when_it_changes_in_place():
-    shop = define("@dsm.memoize('results')\ndef price(): return RATES.get('de')", RATES={})
-    prices = [shop["price"]()]
-    for edit in "RATES = {'de': 19}", "RATES['de'] = 20", "RATES = {'de': 21}":
-        exec(edit, shop)
-        prices.append(shop["price"]())
-    assert prices == [None, 19, 19, 21]
-
-
-def test_constant_that_counts_in_part_takes_over_the_results_of_the_whole(monkeypatch):
-    source = "@dsm.memoize('results')\ndef first(): calls.append(1); return RATES[0]"
-    with monkeypatch.context() as patch:  # as release 0.9.0 did
-        patch.setattr(memoize, "Fingerprint", functools.partial(Fingerprint, is_narrow=False))
-        define(source, RATES=(1, 2))["first"]()
-    assert [define(source, RATES=it)["first"]() for it in [(1, 2), (1, 3), (2, 2)]] == [1, 1, 2]
-    assert len(calls) == 2
 
 
 SHOP = """

@@ -95,10 +95,8 @@ def catalog(tag):
 
 def show(request):
     requests.append(request)
-    pricing.gross(os.getpid())
     if os.getpid() % 2:  # fills Django's own caches in some workers
         [it.maker.product_set.count() for it in Product.objects.all()]
-    # The import of `late` has the next call read the sources again, so that precedes any deploy.
     is_right = catalog("new") == list_products("new") == catalog("new")
     return JsonResponse({"pid": os.getpid(), "right": is_right})
 

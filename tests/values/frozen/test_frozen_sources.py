@@ -435,16 +435,14 @@ def test_process_that_outlives_an_upgrade_does_not_save_old_instances_as_current
 
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("stream", [None, list])
-@pytest.mark.parametrize(
-    ("build", "error"), [(list, dsm.UsageError), (lambda: os.listdir("raw"), FileNotFoundError)]
-)
-def test_failed_or_empty_build_after_an_upgrade_raises_and_leaves_the_file(build, error, stream):
+def test_failed_or_empty_build_after_an_upgrade_leaves_the_file(stream):
     options = {"stream": stream}
     is_word_built(lambda word: [word], **options)
     install(base="pass  # a comment")
     forget_library()
-    with pytest.raises(error):
-        dsm.open_frozen("table.frozen", build=build, allow_pickle=True, **options)
+    with pytest.raises(FileNotFoundError):
+        dsm.open_frozen("table.frozen", build=lambda: os.listdir("raw"), **options)
+    assert dsm.open_frozen("table.frozen", build=list, allow_pickle=True, **options) == []
     assert dsm.open_frozen("table.frozen", allow_pickle=True)[0].text == "a"
 
 
@@ -459,8 +457,7 @@ def test_check_of_a_current_file_opens_no_frozen_source(list_sources, monkeypatc
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 def test_empty_build_replaces_the_file_only_after_a_change_of_the_data(change):
     is_built("data")
-    with pytest.raises(dsm.UsageError, match="only code has changed"):
-        is_built("data", create=tuple)
+    assert dsm.open_frozen("table.frozen", build=list, sources="data") == []
     change()
     with pytest.raises(ZeroDivisionError):
         is_built("data", create=lambda: 1 / 0)

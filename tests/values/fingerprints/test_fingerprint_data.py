@@ -14,10 +14,8 @@ import pytest
 from processes import run
 
 import dsm_native as dsm
-from dsm_native._values.frozen.contents import _READERS
-from dsm_native._values.frozen.file_origins import Origin
-from dsm_native._values.frozen.fingerprint import CodeFingerprint, Fingerprint
-from dsm_native._values.frozen.plain_data import READABLE
+from dsm_native._values.fingerprints import buffers
+from dsm_native._values.fingerprints.fingerprint import Fingerprint
 
 MODULES = "generated", "models", "rates"
 
@@ -39,10 +37,8 @@ def load(source):
     return module
 
 
-def hash_it(source, **options):
-    code = Fingerprint(load(f"{source}\ndef main(): return it").main, **options)
-    assert "unreadable" not in ascii(code.labeled)
-    return code.digest
+def hash_it(source):
+    return Fingerprint(load(f"{source}\ndef main(): return it").main).digest
 
 
 @pytest.mark.parametrize(
@@ -57,6 +53,21 @@ def hash_it(source, **options):
         ("collections", "it = {#: 0}.keys()"),
         ("dateutil.relativedelta", "it = dateutil.relativedelta.relativedelta(weekday=#)"),
         ("dsm_native", "it = dsm.freeze({'a': [{'b': #}], 'c': {1, 'a'}})"),
+        ("dsm_native", "it = dsm.zeros(50_000)\nit[0] = #"),
+        ("dsm_native", "it = dsm.HashTable(str)\nit.add([*'abc'], #)"),
+        ("io", "it = io.StringIO('#')"),
+        ("mmap", "it = mmap.mmap(-1, 9)\nit[0] = #"),
+        ("os", "it = (n for n in [#])"),
+        ("os", "it = [*range(200_000)]\nit[77] = -#"),
+        ("numpy", "it = numpy.random.default_rng(#)"),
+        ("numpy", "numpy.random.seed(#)\nit = lambda: numpy.random.rand()"),
+        ("random", "random.seed(#)\nit = lambda: random.choice('ab')"),
+        ("numba", "N = #\nit = numba.njit(lambda: N)\nit()"),
+        ("astropy.units", "it = 5 * astropy.units.Unit(['m', 'km'][# - 1])"),
+        ("pandas", "it = pandas.offsets.CDay(holidays=['2024-01-0#'])"),
+        ("scipy.sparse", "it = scipy.sparse.dok_array([[0, #]])"),
+        ("scipy.stats", "it = scipy.stats.norm(#)"),
+        ("sklearn.tree", "it = sklearn.tree.DecisionTreeRegressor().fit([[0], [1]], [0, #])"),
         ("numpy", "it = numpy.array([0, #])"),
         ("numpy", "it = numpy.zeros(2).reshape(#, -1)"),
         ("numpy", "it = (numpy.eye(4) * #)[::2, ::-1]"),
@@ -102,7 +113,7 @@ def test_data_counts_by_value(library, source):
     "source",
     [
         "from flask import current_app\nit = lambda: current_app.config['VAT']",
-        "import flask\nread = lambda key: flask.current_app.config[key]\nit = lambda: read('VAT')",
+        "import flask\nit = lambda: flask.current_app.config['VAT']",
         "def it():\n from flask import current_app\n return current_app.config.get('VAT')",
     ],
 )
@@ -123,31 +134,37 @@ def test_django_setting_that_a_helper_gets_as_a_string_counts():
     assert hash_it(source % 1) == hash_it(source % 1) != hash_it(source % 2)
 
 
-def test_each_readable_class_has_a_reader():
-    assert {(package, it) for package in READABLE for it in READABLE[package]} == {*_READERS}
-
-
 @pytest.mark.parametrize(
     "source",
     [
-        "it = dsm.zeros(50_000)\nit[0] = #",
-        "it = {'counts': dsm.zeros(3)[1:]}\nit['counts'][0] = #",
-        "import mmap\nit = mmap.mmap(-1, 9)\nit[0] = #",
         "import queue\nit = queue.Queue(#)",
-        "import random\nit = random.Random(#)",
-        "import io\nfile = io.StringIO()\nfile.n = #\nit = lambda: file.n",
+        "import sqlite3\nit = sqlite3.connect(':memory:')\nit.execute('select #')",
         "import threading\nclass C(threading.local): pass\nit = C()\nit.n = #",
-        "import numpy\ncounts = numpy.full(2, #)\ndef it(n): counts[n] += 1; return counts.sum()",
+        "import logging\nit = logging.StreamHandler()\nit.level = #",
+        "import random\nrandom.seed(#)\ndef it(): random.seed(0); return random.random()",
     ],
 )
-def test_live_or_changed_object_does_not_count(source):
-    pytest.importorskip("numpy")
+def test_live_object_or_overwritten_seed_does_not_count(source):
     assert hash_it(source.replace("#", "1")) == hash_it(source.replace("#", "2"))
 
 
+def test_named_property_of_a_live_object_counts():
+    source = "import threading\nthread = threading.Thread(name='#')\nit = lambda: thread.name"
+    first, same, other = (hash_it(source.replace("#", it)) for it in "112")
+    assert first == same != other
+
+
+def test_object_whose_state_cannot_be_read_equals_only_itself():
+    program = load("import hashlib\nit = hashlib.md5(b'1')\ndef main(): return it")
+    first, same = (Fingerprint(program.main).digest for _ in range(2))
+    program.it = program.hashlib.md5(b"2")
+    assert first == same != Fingerprint(program.main).digest
+
+
 @pytest.mark.parametrize("opening", ["numpy.load('a.npy', 'r')[1:]", "dsm.open_frozen('a.frozen')"])
-def test_mapped_file_counts_without_being_read(opening):
+def test_large_mapped_file_counts_without_being_read(opening, monkeypatch):
     numpy = pytest.importorskip("numpy")
+    monkeypatch.setattr(buffers, "_MAPPED_BYTES_MIN", 0)
     digests = []
     for time_ns in 1, None, 2:
         if time_ns:
@@ -158,24 +175,13 @@ def test_mapped_file_counts_without_being_read(opening):
     assert digests[0] == digests[1] != digests[2]
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        "it = [*range(5000)]",
-        "it = dict.fromkeys(range(5000))",
-        "it = [[0] * 9 for _ in range(2000)]",
-    ],
-)
-def test_large_container_counts_by_its_length_and_a_sample_only_with_a_limit(source):
-    edits = "", "\nit[1] = 7", "\nit[0] = 7", "\ndel it[len(it) - 1]"
-    sampled = [hash_it(source + edit, limit=4000) for edit in edits]
-    assert (sampled[0] == sampled[1], len({*sampled})) == (True, 3)
-    assert len({hash_it(source + edit) for edit in edits}) == 4
-
-
-def test_setting_beside_a_large_container_counts():
-    source = "it = {'words': [*range(5000)], 'rates': [#, 0], **dict.fromkeys(range(500))}"
-    assert len({hash_it(source.replace("#", it), limit=4000) for it in "12"}) == 2
+@pytest.mark.parametrize("ending", ["", "\nit.flags.writeable = False"])
+def test_private_mapping_counts_by_its_bytes(ending, monkeypatch):
+    pytest.importorskip("numpy").save("a.npy", [0] * 9)
+    monkeypatch.setattr(buffers, "_MAPPED_BYTES_MIN", 0)
+    source = f"import numpy\nit = numpy.load('a.npy', 'c')\nit[0] = #{ending}"
+    first, same, other = (hash_it(source.replace("#", it)) for it in "112")
+    assert first == same != other
 
 
 @pytest.mark.parametrize(
@@ -197,15 +203,16 @@ def test_deep_data_counts_without_recursion(link):
     assert first == same != other
 
 
-def test_only_an_attribute_in_capitals_runs_code_and_its_error_is_ignored():
+def test_no_attribute_or_pickle_of_a_lazy_object_runs_its_code():
     program = load(
         "class Settings:\n def __getattr__(self, name): runs.append(name); raise KeyError\n"
         " rate = property(lambda self: runs.append('rate'))\n"
+        " __class__ = property(lambda self: runs.append('class'))\n"
         "it = Settings()\ndef main(): return [1] or [it.VAT, it.vat, it.rate]\n"
         "def other(): return it.VAT, it.vat, it.rate"
     )
     Fingerprint(program.other)
-    assert {*program.runs} == {"VAT"}
+    assert program.runs == []
 
 
 def test_object_that_fails_as_it_is_read_raises_nothing():
@@ -217,12 +224,13 @@ def test_object_that_fails_as_it_is_read_raises_nothing():
     assert dsm.open_frozen("t", build=program.main) == [3]
 
 
-def test_data_is_read_again_only_for_another_object_or_function():
+def test_each_open_notices_a_change_in_place_but_not_that_of_the_build():
     source = "def bump(counts): counts.append(1)\ndef main(): bump(runs); return [sum(N)]"
     program = load(f"N = [1]\n{source}")
     for edit, expected, builds in (
         ("", 1, 1),
-        ("N[0] = 2", 1, 1),
+        ("", 1, 1),
+        ("N[0] = 2", 2, 2),
         (source, 2, 2),
         ("N = [3]", 3, 3),
     ):
@@ -244,7 +252,7 @@ def test_opening_keeps_no_large_data_alive():
         ("RANK = 1", "RANK = 2", "the global `RANK`"),
         ("'de': 1", "'de': 2", "the global `RATES['de']`"),
         ("return 1", "return 2", "the function `shipping`"),
-        ("FEE = 1", "FEE = 2", "the attribute `Cart.FEE`"),
+        ("FEE = 1", "FEE = 2", "the global `Cart.FEE`"),
     ],
 )
 def test_log_names_what_has_changed(caplog, old, new, label):
@@ -254,20 +262,6 @@ def test_log_names_what_has_changed(caplog, old, new, label):
     with caplog.at_level(logging.INFO, "dsm_native"):
         dsm.open_frozen("t", build=load(source.replace(old, new)).main)
     assert caplog.messages[0].endswith(f"because {label} has changed")
-
-
-@pytest.mark.parametrize("rates", ["[%d]", "[%d, lambda: 0]"])
-def test_earlier_fingerprint_that_covered_less_is_accepted_once(monkeypatch, rates):
-    source = f"RATES = {rates}\ndef main():\n runs.append(1)\n return RATES[:1]"
-    # The digest of a table with code is no longer known.
-    digest = CodeFingerprint(load(source % 1).main).digest + ("lambda" in rates)
-    with monkeypatch.context() as patch:
-        patch.setattr(Origin, "hash_code", lambda _: (digest, None))
-        patch.setattr(Origin, "list_labels", lambda _: None)
-        dsm.open_frozen("t", build=load(source % 1).main)
-    for rate, builds in (1, 0), (1, 0), (2, 1):
-        program = load(source % rate)
-        assert (dsm.open_frozen("t", build=program.main), len(program.runs)) == ([rate], builds)
 
 
 def test_version_replaces_the_modules_of_stored_classes():

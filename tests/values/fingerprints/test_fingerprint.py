@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import importlib
 import itertools
 import linecache
@@ -20,12 +19,12 @@ from hypothesis import strategies as st
 from processes import run
 
 import dsm_native as dsm
-from dsm_native._values.frozen import bytecode, recent_builds
-from dsm_native._values.frozen.fingerprint import Fingerprint
+from dsm_native._values.fingerprints import accesses, bytecode
+from dsm_native._values.fingerprints.fingerprint import Fingerprint
 
 HEADER = """
 import argparse, collections, configparser, dataclasses, datetime, decimal, enum, functools
-import itertools, logging, os, pathlib, re, string, threading, time, types, typing
+import itertools, logging, os, pathlib, random, re, string, threading, time, types, typing
 def scaled(factor):
     return lambda function: functools.wraps(function)(lambda: factor * function())
 """
@@ -100,11 +99,11 @@ CONTAINERS = [
     "@_t = [0, #]\ndef @():\n    @_t.sort()\n    return max(@_t) + $",
     "@_t = {'a': #}\ndef @():\n    t = dict(@_t)\n    t['a'] += $\n    return t['a']",
     "class @_c: T = {'a': #}\ndef @(): return @_c.T['a'] + $",
-    "@_t = {'a': #, 'n': !}\ndef @():\n    @_t['n'] += 1\n    return dict(@_t)['a'] + $",
-    "@_t = {!: 0}\ndef @(k=-1):\n    if k not in @_t: @_t[k] = #\n    return @_t[k] + $",
-    "@_t = {!: 0}\ndef @(k=-1):\n    t = @_t\n    t[k or 1] = #\n    return @_t[k] + $",
-    "@_t = [!]\ndef @_f(): @_t.append(1)\ndef @(): return @_f() or bool(@_t) * # + $",
-    "def @(k=-1, memo={!: 0}): return memo.setdefault(k, #) + $",
+    "@_t = {'a': #, 'n': 0}\ndef @():\n    @_t['n'] += 1\n    return dict(@_t)['a'] + $",
+    "@_t = {0: 0}\ndef @(k=-1):\n    if k not in @_t: @_t[k] = #\n    return @_t[k] + $",
+    "@_t = {0: 0}\ndef @(k=-1):\n    t = @_t\n    t[k or 1] = #\n    return @_t[k] + $",
+    "@_t = [0]\ndef @_f(): @_t.append(1)\ndef @(): return @_f() or bool(@_t) * # + $",
+    "def @(k=-1, memo={0: 0}): return memo.setdefault(k, #) + $",
 ]
 SETTINGS = [
     "@_s = argparse.Namespace(n=#, rank=!)\ndef @(): return @_s.n + $",
@@ -114,10 +113,30 @@ SETTINGS = [
     "@_s = collections.namedtuple('S', 'n t')(#, !)\n@ = lambda: @_s.n + $",
     "@_s = configparser.ConfigParser()\n@_s['a'] = {'n': '#'}\n@ = lambda: int(@_s['a']['n']) + $",
     "@_m = type(re)('settings')\n@_m.T = {'a': #, 'b': !}\ndef @(): return @_m.T['a'] + $",
-    "@_s = type('S', (), {'__getattr__': {'N': #}.get, '__module__': 'json'})()\n"
+    "@_s = type('LazySettings', (), {'__getattr__': {'N': #}.get, '__module__': 'json'})()\n"
     "@ = lambda: @_s.N + $",
-    "@_l = logging.Logger('', !), threading.Lock(), itertools.count(!)\n"
+    "@_l = logging.Logger(''), threading.Lock(), itertools.count(1)\n"
     "def @():\n    with @_l[1]: return bool(@_l[0].level + next(@_l[2])) * # + $",
+]
+SETTINGS += [
+    "class @_c:\n    KEY = !\n    N = #\ndef @(): return @_c.N + $",
+    "class @_b:\n    KEY, N = !, #\n    get = classmethod(lambda cls: cls.N + $)\n"
+    "class @_c(@_b): pass\n@ = lambda: @_c.get()",
+    "class @_c: KEY, N = !, #\n@_s = @_c()\n@ = lambda: @_s.N + $",
+    "os.environ['@'], os.environ['@_t'] = '#', str(!)\n@ = lambda: int(os.environ['@']) + $",
+    "os.environ['@'], os.environ['@_t'] = '#', str(!)\n@ = lambda: int(os.getenv('@')) + $",
+    "@_s = argparse.Namespace(n=#)\ndef @():\n    if @_s.n is None: @_s.n = 9\n"
+    "    return @_s.n + $",
+    "@_t = [#, 0]\ndef @():\n    global @_t\n    @_t = [it for it in @_t if it]\n"
+    "    return @_t[0] + $",
+    "@_t = [#, 0]\ndef @():\n    @_t[-1] = 9\n    return sum(@_t) + $",
+    "@_m, @_n = None, #\ndef @():\n    global @_m\n"
+    "    @_m = @_m or types.SimpleNamespace(n=[@_n])\n    return sum(@_m.n) + $",
+    "class @_c:\n    t = functools.cached_property(lambda s: [s.n])\n@_s = @_c()\n"
+    "@_s.n, @_s.pid = #, !\n@ = lambda: @_s.t[0] + $",
+    "@_r = random.Random(#)\n@ = lambda: @_r.getstate()[1][1] + $",
+    "@_s = argparse.Namespace(n=#, lock=threading.Lock())\n@ = lambda: vars(@_s)['n'] + $",
+    "@_s = threading.Thread(name=str(!))\n@_s.n = #\n@ = lambda: bool(@_s) * @_s.n + $",
 ]
 INSTANCES = [
     "class @_c:\n    def get(self): return # + $\n@_t = [@_c()]\n"
@@ -132,14 +151,14 @@ INSTANCES = [
     "class @_c:\n    def update(s, n): s.n = n\n    def load(s): s.n = 0\n@_t = [@_c()]\n"
     "@_t[0].update(#)\ndef @():\n    set().update()\n    return sum(it.n for it in @_t) + $",
     "class @_c:\n    def get(s):\n        s.calls += 1\n        return s.n + $\n@_t = [@_c()]\n"
-    "@_t[0].n, @_t[0].calls = #, !\n@ = lambda: sum(it.get() for it in @_t)",
+    "@_t[0].n, @_t[0].calls = #, 0\n@ = lambda: sum(it.get() for it in @_t)",
     "class @_c:\n    __slots__ = 'n', 'me'\n@_s = @_c()\n@_s.n, @_s.me = #, @_s\n"
     "@ = lambda: [@_s][0].n + $",
     "class @_c:\n    t = functools.cached_property(lambda s: os.getpid())\n@_t = [@_c()]\n"
-    "@_t[0].n, @_t[0].t = #, !\n@ = lambda: sum(it.n for it in @_t) + $",
+    "@_t[0].n, @_t[0].t = #, 0\n@ = lambda: sum(it.n for it in @_t) + $",
     "class @_c:\n    T = {}\n    def add(k, f): @_c.T[k] = f\n    def get(s): return s.T['a']()\n"
     "@_c.add('a', lambda: # + $)\n@ = lambda: @_c().get()",
-    "class @_c:\n    all = [!]\n    def __init__(s): s.all.append(s)\n@ = lambda: @_c() and # + $",
+    "class @_c:\n    all = [0]\n    def __init__(s): s.all.append(s)\n@ = lambda: @_c() and # + $",
     "class @_c:\n    def get(s): return s.n + $ if s.n else s.again()\n@_s = @_c()\n"
     "@_s.n, @_s.again, @_s.pid = #, @_s.get, !\n@ = @_s.get",
     "class @_c(threading.Thread):\n    def get(s): return s.n + $\n@_t = [@_c(name=str(!))]\n"
@@ -151,15 +170,15 @@ INSTANCES = [
     "@_c.load({'a': #})\n@ = lambda: @_c().get()",
     "class @_c:\n    def load(n):\n        global @_n\n        @_n = n\n"
     "    def get(s): return @_n + $\n@_c.load(#)\n@ = lambda: @_c().get()",
-    "class @_c:\n    n = !\n    def __init__(s): s.count()\n    def count(s): @_c.n += 1\n"
+    "class @_c:\n    n = 0\n    def __init__(s): s.count()\n    def count(s): @_c.n += 1\n"
     "@ = lambda: @_c() and bool(@_c.n) * # + $",
-    "class @_c:\n    def mark(cls): cls.t = time.time()\n    def show(s): return s.t\n"
+    "class @_c:\n    def mark(cls): cls.t = 0\n    def show(s): return s.t\n"
     "@_c.mark(@_c)\n@ = lambda: @_c() and # + $",
     "class @_b: pass\nclass @_c(@_b): n = #\n@ = lambda: @_b.__subclasses__()[0].n + $",
     "def @(): return @.n + $\n@.n, @.pid = #, !",
     "@_t = [lambda: 0]\n@_t[0].n = #\n@ = lambda: sum(it.n for it in @_t) + $",
     "def @(k=-1):\n    @.calls += 1\n    @.memo[k] = #\n    return @.memo[k] + $\n"
-    "@.calls, @.memo = !, {!: 0}",
+    "@.calls, @.memo = 0, {0: 0}",
 ]
 PARTS += CONTAINERS + SETTINGS + INSTANCES
 COUNT = 5
@@ -303,29 +322,18 @@ def test_constant_behind_a_lazy_import_counts():
         assert dsm.open_frozen("t", build=program.main) == [number]
 
 
-def test_names_in_compiled_code_are_read_as_dis_reads_them():
+def test_names_are_found_beyond_the_first_256():
     many = "".join(f"n{it}.a{it}.call({it + 1000})\n" for it in range(300))  # with EXTENDED_ARG
     code = compile(f"def main():\n{textwrap.indent(many, ' ')}", "", "exec").co_consts[0]
-    loads = "LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD"
-    names = [it.argval for it in dis.get_instructions(code) if it.opname in loads]
-    chains = {(tuple(names[at : at + 3]), False) for at in range(0, 900, 3)}
-    assert bytecode.summarize(code).chains == chains
-
-
-def test_second_open_does_not_walk_the_code_again(monkeypatch):
-    program = load("WORDS = frozenset(map(str, range(500)))\ndef main(): return [len(WORDS)]")
-    for _ in range(2):
-        dsm.open_frozen("t", build=program.main)
-    monkeypatch.delattr(Fingerprint, "_describe_function")
-    assert dsm.open_frozen("t", build=program.main) == [500]
+    expected = {(accesses.GLOBAL, f"n{it}"): {(f"a{it}", "call")} for it in range(300)}
+    assert accesses.scan_accesses(code).reads == expected
 
 
 def test_fingerprint_is_the_same_under_every_hash_seed():
     parts = [(template, 1, {index + 1}) for index, template in enumerate(PARTS)]
     script = write_program([*parts, ("def @(): return 'a' in {'a', 'b', 'c'}", 1, set())], 0)
-    script += (
-        "\nfrom dsm_native._values.frozen.fingerprint import *\nprint(Fingerprint(main).digest)"
-    )
+    script += "\nfrom dsm_native._values.fingerprints.fingerprint import Fingerprint"
+    script += "\nprint(Fingerprint(main).digest)"
     assert int(run(script).stdout) == int(run(script).stdout)
 
 
@@ -387,8 +395,9 @@ def test_opening_keeps_no_data_of_the_program_alive():
     assert reference() is None
 
 
-def test_module_that_the_build_imports_counts_without_being_imported():
-    program = load("def main():\n from late import rules\n runs.append(1)\n return [rules.N]")
+def test_module_that_the_build_may_import_counts_without_being_imported():
+    source = "def main():\n if runs.append(1): return\n from late import rules\n return [rules.N]"
+    program = load(source)
     os.mkdir("late")
     Path("late/__init__.py").touch()
     Path("late/rules.py").write_text("from rates import N")
@@ -424,7 +433,6 @@ def test_other_version_of_python_keeps_the_file_if_the_source_matches(
     dsm.open_frozen("t", build=module.main)
     monkeypatch.setattr(bytecode, "_FLAGS_MASK", 0)  # changes the hash of all compiled code
     monkeypatch.setattr(bytecode, "_summaries", {})
-    monkeypatch.setattr(recent_builds, "_entries", {})
     module = importlib.reload(module)
     assert dsm.open_frozen("t", build=module.main) == [22 if is_edited_after_import else 1]
     monkeypatch.delattr(linecache, "checkcache")  # the next open parses nothing
@@ -434,7 +442,7 @@ def test_other_version_of_python_keeps_the_file_if_the_source_matches(
 
 
 def test_only_the_folders_of_installers_mark_a_library():
-    from dsm_native._values.frozen.program import is_installed
+    from dsm_native._values.fingerprints.program import is_installed
 
     folders = "site-packages", "dist-packages", "dist-packer", "my-site-packages"
     found = [is_installed("shop", f"/srv/{folder}/shop.py") for folder in folders]

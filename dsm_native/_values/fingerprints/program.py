@@ -5,54 +5,22 @@ Only a reached `lazy import` is resolved. Any thread may call these functions.
 
 from __future__ import annotations
 
-import builtins
 import enum
 import functools
 import os
 import sys
 import types
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Iterable
 from contextlib import suppress
-from itertools import islice
 from types import CellType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from dsm_native._base.installed import is_installed
 
 ABSENT: Any = object()
-IGNORED = "mutable"  # the description of an object that does not count
-FROZEN_DICT = getattr(builtins, "frozendict", None)  # of Python 3.15, as is `_LAZY_IMPORT`
-# The methods that change a container. `sort` and `reverse` leave its items, so they are missing.
-MUTATORS = {"add", "append", "appendleft", "clear", "discard", "extend", "extendleft", "insert"}
-MUTATORS |= {"move_to_end", "pop", "popitem", "popleft", "remove", "setdefault", "update"}
-# The attributes of a field of dataclasses or pydantic that affect its values.
-FIELD_SETTINGS = ["default", "default_factory", "metadata", "init", "repr", "compare", "kw_only"]
-FIELD_SETTINGS += "validation_alias", "serialization_alias", "exclude"
 LITERALS = {str, int, float, bool, type(None), complex, range, type(...)}
 _HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8
-_PARTS_MAX = 1000  # among which release 0.9.0 has searched for code in a container
-_LAZY_IMPORT = getattr(types, "LazyImportType", None)
-# The immutable types of libraries, by package.
-_VALUES = {
-    "datetime": ("date", "time", "timedelta", "tzinfo"),
-    "decimal": ("Decimal",),
-    "fractions": ("Fraction",),
-    "ipaddress": ("IPv4Address", "IPv6Address", "IPv4Network", "IPv6Network"),
-    "numpy": ("generic", "dtype"),
-    "operator": ("attrgetter", "itemgetter", "methodcaller"),
-    "pandas": ("Period", "Interval", "BaseOffset"),
-    "pathlib": ("PurePath",),
-    "re": ("Pattern",),
-    "string": ("Template",),
-    "struct": ("Struct",),
-    "torch": ("dtype", "device"),
-    "uuid": ("UUID",),
-}
-_VALUE_NAMES = {name for names in _VALUES.values() for name in names}
-_INDIVISIBLE: tuple[type, ...] = (str, int, float, bytes, enum.Enum, type, ModuleType, property)
-_INDIVISIBLE += FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial
-_INDIVISIBLE += types.GenericAlias, types.UnionType, complex, range, slice, type(None)
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # of Python 3.15
 
 
 def read_attributes(value: Any) -> dict[str, Any]:
@@ -62,8 +30,10 @@ def read_attributes(value: Any) -> dict[str, Any]:
     for kind in type(value).__mro__:
         if (slot := vars(kind).get("__dict__")) is not None:
             is_native = type(slot) in (GetSetDescriptorType, MemberDescriptorType)
-            found = slot.__get__(value) if is_native else None
-            return found if type(found) is dict else {}
+            with suppress(AttributeError):  # a proxy's target has none
+                if is_native and type(found := slot.__get__(value)) is dict:
+                    return found
+            break
     return {}
 
 
@@ -82,31 +52,27 @@ def find_in_class(kind: type, name: str) -> Any:
     return ABSENT
 
 
-def find_value_package(kind: type) -> str | None:
-    """Return the package of a library's immutable type, such as a date or a path, or None."""
-    for base in kind.__mro__:
-        if base.__name__ in _VALUE_NAMES:
-            package, name = name_in_package(base)
-            if name in _VALUES.get(package, ()):
-                return package
-    return None
-
-
-def is_indivisible(value: Any) -> bool:
-    """Return whether an object counts in full, whatever part of it the code names."""
-    kind = type(value)
-    return issubclass(kind, _INDIVISIBLE) or value is ABSENT or bool(find_value_package(kind))
-
-
 def is_current_app(value: Any) -> bool:
     """Return whether an object is Flask's proxy for the application."""
     return value is read_attributes(sys.modules.get("flask")).get("current_app", object())
 
 
-def is_lazy_settings(value: Any) -> bool:
-    """Return whether an object leads to the settings of Django, Dynaconf or Flask."""
-    names = {it.__name__ for it in type(value).__mro__}
-    return "LazySettings" in names or ("LocalProxy" in names and is_current_app(value))
+def is_global_generator(value: Any) -> bool:
+    """Return whether an object is the generator behind `random` or `numpy.random`."""
+    modules = (read_attributes(sys.modules.get(it)) for it in ("random", "numpy.random"))
+    return any(value is getattr(it.get("random"), "__self__", ABSENT) for it in modules)
+
+
+def is_lazy_settings(kind: type) -> bool:
+    """Return whether a class is that of the settings of Django or Dynaconf."""
+    return any(it.__name__ == "LazySettings" for it in kind.__mro__)
+
+
+def is_deferred(kind: type) -> bool:
+    """Return whether the pickling of an instance may run a query: a proxy's or a query set's."""
+    return any(
+        "__class__" in (names := vars(it)) or "_fetch_all" in names for it in kind.__mro__[:-1]
+    )
 
 
 def is_type_expression(value: Any) -> bool:
@@ -137,25 +103,7 @@ def sort_members(members: Any) -> list[Any]:
     return sorted(members, key=lambda it: (name(it), outline(it)))
 
 
-def may_hold_code(container: Any) -> bool:
-    """Return whether a callable is among the first parts of nested containers."""
-    parts = [*islice(_iterate_items(container), _PARTS_MAX)]
-    for part in parts:  # which grows meanwhile
-        if type(part) not in LITERALS:
-            if callable(part):
-                return True
-            parts += islice(_iterate_items(part), _PARTS_MAX - len(parts))
-    return False
-
-
-def _iterate_items(value: Any) -> Iterable[Any]:
-    if issubclass(type(value), dict):
-        return dict.values(value)
-    bases = (it for it in (list, tuple, set, frozenset) if issubclass(type(value), it))
-    return next((vars(it)["__iter__"](value) for it in bases), ())
-
-
-def _has_native_methods(kind: type) -> bool:
+def has_native_methods(kind: type) -> bool:
     """An extension may create mutable classes, and name any module for them."""
     native = types.WrapperDescriptorType, types.MethodDescriptorType
     return any(type(it) in native and it.__objclass__ is kind for it in vars(kind).values())
@@ -176,6 +124,7 @@ class Program:
 
     def __init__(self, packages: set[str]) -> None:
         self.packages = packages
+        self._classes: dict[int, tuple[type, bool]] = {}  # by identity
 
     def is_own(self, name: Any, path: str | None) -> bool:
         """Return whether a module counts as a part of the program."""
@@ -191,20 +140,19 @@ class Program:
 
     def is_own_class(self, kind: type) -> bool:
         """Return whether a class counts as a part of the program."""
+        if (known := self._classes.get(id(kind))) is None:
+            known = self._classes[id(kind)] = kind, self._is_defined_by_program(kind)
+        return known[1]
+
+    def _is_defined_by_program(self, kind: type) -> bool:
         if not kind.__flags__ & _HEAP_TYPE or kind.__flags__ & _IMMUTABLE_TYPE:  # it is native
             return False
         if type(kind.__module__) is not str:
             return False
         if (module := sys.modules.get(kind.__module__)) is None:
-            return self.is_own(kind.__module__, None) and not _has_native_methods(kind)
+            return self.is_own(kind.__module__, None) and not has_native_methods(kind)
         # `make_dataclass` and the call of a metaclass give a class the module of their own code.
         return kind.__module__ in ("types", "abc") or self.is_own_namespace(read_attributes(module))
-
-    def list_own_classes(self, value: Any) -> list[type]:
-        """Return the program's classes in a type such as `list[Order]`."""
-        if is_type_expression(value):
-            return [kind for it in value.__args__ for kind in self.list_own_classes(it)]
-        return [value] if issubclass(type(value), type) and self.is_own_class(value) else []
 
     def is_built_by_library(self, kind: type) -> bool:
         """Return whether an installed library has built a class of the program from its body."""
@@ -248,10 +196,11 @@ def _is_from_index(folder: str, version: str) -> bool:
     return False
 
 
-def read_variable(owner: Any, name: str = "") -> Any:
+def read_variable(owner: Any, name: Any = "") -> Any:
     """Return the value in a cell, or that of a name in a dict or a class, or else ABSENT."""
     if type(owner) is not CellType:
-        value = (owner if isinstance(owner, dict) else vars(owner)).get(name, ABSENT)
+        is_dict = isinstance(owner, dict)
+        value = dict.get(owner, name, ABSENT) if is_dict else vars(owner).get(name, ABSENT)
         if type(value) is _LAZY_IMPORT:
             with suppress(ImportError):  # the program may never use the name
                 value = owner[name] = value.resolve()

@@ -1,4 +1,4 @@
-"""Reads from compiled code what it does, and which names it uses.
+"""Reads from compiled code what it does, and which modules it imports.
 
 The result depends on the version of Python, but not on comments, docstrings or line numbers.
 Opening a frozen file imports this module, so it does without `dis`. Any thread may call it.
@@ -6,15 +6,12 @@ Opening a frozen file imports this module, so it does without `dis`. Any thread 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from opcode import hasconst, opname
 from sys import version_info
 from types import CodeType
 from typing import Any
 
-from dsm_native._native.frozen.frozen import CodeScan, hash_bytes
-
-Chain = tuple[str, ...]  # a name, and the attributes that follow it
+from dsm_native._native.frozen.frozen import hash_bytes, scan_code
 
 _CACHED_MAX = 4096
 _NESTED_FLAGS = 0x10 | 0x4000000 | 0x8000000  # is nested, has a docstring, is a method
@@ -22,16 +19,6 @@ _FLAGS_MASK = 0x3FF & ~_NESTED_FLAGS  # the others come from `__future__`
 _ROLES = (  # the operations of each role in code.pxi, from the second on
     ["EXTENDED_ARG"],
     [opname[it] for it in hasconst],
-    ["COPY"],
-    ["CALL"],
-    [it for it in opname if "LOAD_FAST" in it and it.count("FAST") == 1],
-    [it for it in opname if "LOAD_FAST" in it and it.count("FAST") == 2],
-    ["LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"],
-    ["STORE_DEREF", "DELETE_DEREF"],
-    ["LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"],
-    ["STORE_GLOBAL", "DELETE_GLOBAL"],
-    ["LOAD_ATTR", "LOAD_METHOD"],
-    ["STORE_ATTR"],
     ["STORE_NAME"],
     ["IMPORT_NAME"],
 )
@@ -67,48 +54,22 @@ class Summary:
 
     Attributes:
         digest: The hash of the instructions, the constants and the parameters.
-        chains: Each global or free variable that the code reads, and whether it is free.
-        assigned: Those that it assigns, or whose last attribute it assigns.
-        class_writes: The attributes that it assigns to `cls`, `type(self)` or `self.__class__`.
         imports: The module, the level and the imported names of each import.
+        accesses: The result of `scan_accesses`, once that was needed.
     """
 
+    accesses: Any = None
+
     def __init__(self, code: CodeType) -> None:
-        self.code, scan = code, CodeScan(code, _TABLE, describe_literal)
-        self.chains: set[tuple[Chain, bool]] = scan.chains
-        self.assigned: set[tuple[Chain, bool]] = scan.assigned
-        self.class_writes, self.imports = scan.class_writes, scan.imports
+        self.code = code
+        digest, self.imports = scan_code(code, _TABLE, describe_literal)
         for nested in code.co_consts:
             if type(nested) is CodeType:
-                self._include(summarize(nested))
+                self.imports |= summarize(nested).imports
         counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
         names = code.co_varnames, code.co_freevars, code.co_names
         shape = counts, names, code.co_flags & _FLAGS_MASK, code.co_exceptiontable
-        self.digest = hash_text(ascii((shape, scan.digest)))
-        self.ordered = sorted(self.chains)
-
-    def _include(self, nested: Summary) -> None:
-        for ours, theirs in (self.chains, nested.chains), (self.assigned, nested.assigned):
-            ours.update(it for it in theirs if not it[1] or it[0][0] in self.code.co_freevars)
-        self.class_writes |= nested.class_writes
-        self.imports |= nested.imports
-
-
-def scan_names(code: CodeType) -> Iterator[str]:
-    """Yield the globals and the attributes that a code object and its nested ones name."""
-    yield from code.co_names
-    for nested in code.co_consts:
-        if type(nested) is CodeType:
-            yield from scan_names(nested)
-
-
-def scan_strings(constants: Iterable[Any]) -> Iterator[str]:
-    """Yield the strings among the constants of a code object, including the nested ones."""
-    for it in constants:
-        if type(it) is str:
-            yield it
-        elif type(it) in (CodeType, tuple, frozenset):
-            yield from scan_strings(it.co_consts if type(it) is CodeType else it)
+        self.digest = hash_text(ascii((shape, digest)))
 
 
 def summarize(code: CodeType) -> Summary:

@@ -17,9 +17,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from dsm_native._values.frozen.bytecode import Chain
-from dsm_native._values.frozen.program import find_in_class
-from dsm_native._values.frozen.syntax import NoSourceError, hash_without_imports, parse_file
+from dsm_native._values.fingerprints.program import find_in_class
+from dsm_native._values.fingerprints.syntax import NoSourceError, hash_without_imports, parse_file
+
+Chain = tuple[str, ...]  # a name, and the attributes that follow it
 
 _modules: dict[str, tuple[tuple[int, ...], ModuleSource]] = {}  # by path, with the file's status
 _classes: dict[int, tuple[object, ModuleSource | None]] = {}  # by identity, with a weak reference

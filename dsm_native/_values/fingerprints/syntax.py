@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from types import CodeType
 from typing import Any
 
-from dsm_native._values.frozen.bytecode import describe_literal, hash_text, summarize
+from dsm_native._values.fingerprints.bytecode import describe_literal, hash_text, summarize
 
 _DOCUMENTED = ast.Module, ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
 _FUNCTIONS = ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda

@@ -50,11 +50,6 @@ def list_loaded_files() -> dict[str, dict[str, str]]:
     return loaded
 
 
-def has_changed_since_start(path: str) -> bool:
-    """Return whether this process may have loaded an earlier version of a file."""
-    return _date_change(os.path.abspath(path), _LINKS_MAX) > _date_start()
-
-
 def has_newer_code(location: str, change_ns: int) -> bool:
     """Return whether this process has started after a change, or has reloaded the changed code."""
     specs = _specs.get(location, {})
