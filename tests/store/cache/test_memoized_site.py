@@ -1,4 +1,4 @@
-"""The workers of a Django site share memoized results, until a deploy changes what they compute."""
+"""The workers of a site share memoized results, until a deploy changes what they compute."""
 
 from __future__ import annotations
 
@@ -186,3 +186,61 @@ def test_workers_share_results_until_a_deploy_changes_them(nodeless, tmp_path):
                 await_new_workers(listener, workers)
             expected += is_computed
             assert len((tmp_path / "computations").read_text()) == expected, (old, how)
+
+
+SITE = """
+import logging, os, sqlite3, threading, time
+import dsm_native as dsm
+
+class Config:
+    SECRET_KEY, VAT = os.urandom(9).hex(), 19
+
+log, lock, started = logging.getLogger("shop"), threading.Lock(), time.time()
+database = sqlite3.connect(":memory:", check_same_thread=False)
+%s
+
+@dsm.memoize("catalog", cluster=os.environ["CLUSTER"])
+def gross(net):
+    log.info("computing")
+    with lock, open("computations", "a") as file:
+        file.write("x")
+        return database.execute("select ?", [net + Config.VAT + fee()]).fetchone()[0]
+
+@application.get("/")
+def show():
+    return {"pid": os.getpid(), "right": gross(100) == 120}
+"""
+FLASK = """
+from flask import Flask, current_app
+application = Flask("shop")
+application.config.from_object(Config)
+application.config["FEE"] = 1
+def fee():
+    current_app.logger.debug("reading")
+    return current_app.config["FEE"]
+"""
+FASTAPI = """
+from fastapi import FastAPI
+application = FastAPI()
+application.state.fee, application.state.database = 1, database
+def fee(): return application.state.fee
+"""
+
+
+@pytest.mark.parametrize(
+    ("library", "setup", "worker"),
+    [("flask", FLASK, "sync"), ("fastapi", FASTAPI, "uvicorn.workers.UvicornWorker")],
+    ids=["flask", "fastapi"],
+)
+def test_workers_share_a_result_beside_secrets_and_connections(
+    nodeless, tmp_path, library, setup, worker
+):
+    for name in library, "gunicorn", "uvicorn":
+        pytest.importorskip(name)
+    (tmp_path / "app.py").write_text(SITE % setup)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        serving(nodeless, listener, tmp_path, f"--worker-class={worker}"),
+    ):
+        await_new_workers(listener, set())
+    assert (tmp_path / "computations").read_text() == "x"
