@@ -286,9 +286,10 @@ cdef class Bindings:
             if PyCell_Check(owner):
                 for value in values.values():
                     self.add_pointer(cell_place(owner), value)
+            elif isinstance(owner, dict):  # also of a subclass
+                self.add_namespace(<dict>owner, values)
             else:
-                self.add_namespace(<dict>type_dict(owner) if isinstance(owner, type) else owner,
-                                   values)
+                self.add_namespace(<dict>type_dict(owner), values)
 
     def __dealloc__(self):
         PyMem_Free(self.pointers)

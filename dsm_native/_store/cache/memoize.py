@@ -403,6 +403,14 @@ class _Subject:
         keys = self.keys = _Keys(self, cache)
         return keys
 
+    def clear(self, cache: Cache[str, Any]) -> None:
+        """Drop all results, and have the next call take a new fingerprint."""
+        cache._reset_counts()
+        self.repeated = 0
+        if keys := self.keys:
+            keys.guard.expire()
+        cache.invalidate(*cache._stored_keys(_identity(self.function, "")))
+
     def _digest_closure(self) -> str | None:
         """Functions of one `def` differ in their closures and defaults, and methods in objects."""
         plain = inspect.unwrap(
@@ -571,12 +579,7 @@ def _memoized(
         return info._replace(misses=max(info.misses - subject.repeated, 0))
 
     def cache_clear() -> None:
-        cache = place.open()
-        cache._reset_counts()
-        subject.repeated = 0
-        if keys := subject.keys:
-            keys.guard.expire()
-        cache.invalidate(*cache._stored_keys(_identity(function, "")))
+        subject.clear(place.open())
 
     def cache_invalidate(*arguments: Any, **named: Any) -> None:
         cache = place.open()

@@ -231,9 +231,10 @@ class Contents:
 
 
 def _reduce(value: Any) -> Any:
-    reduce = copyreg.dispatch_table.get(type(value))
-    reduction = reduce(value) if reduce else type(value).__reduce_ex__(value, 5)
-    return (type(value), reduction) if type(reduction) is str else reduction
+    kind: Any = type(value)
+    reduce = copyreg.dispatch_table.get(kind)
+    reduction = reduce(value) if reduce else kind.__reduce_ex__(value, 5)
+    return (kind, reduction) if type(reduction) is str else reduction
 
 
 def _list_attributes(value: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import os
 import sys
 from _thread import _local
 from collections.abc import Collection, Iterable, Iterator
-from operator import attrgetter, itemgetter
+from operator import attrgetter, call, itemgetter
 from types import (
     BuiltinFunctionType,
     FunctionType,
@@ -63,7 +63,7 @@ class Found:
         self.value, self.is_of_library = value, is_of_library
         self.use: int | None = None
         self.is_ordered = False
-        self.methods: list[tuple[FunctionType, Any]] = []
+        self.methods: list[tuple[Any, Any]] = []
 
 
 class Paths:
@@ -166,7 +166,7 @@ class Paths:
     def _read_attribute(self, value: Any, name: str) -> Any:
         kind, watch = type(value), self._watch
         if is_current_app(value):
-            app = watch.read(value, value, "", _read_current_app)
+            app = watch.read(None, object.__getattribute__(value, "_get_current_object"), "", call)
             return app if app is ABSENT else self._read_attribute(app, name)
         member, attributes = self._read_member(value, kind, name), read_attributes(value)
         if is_lazy_settings(kind) and member is ABSENT:
@@ -228,7 +228,7 @@ class Paths:
         found = self._watch.read(value, value, key)
         return _STOP if found is ABSENT and hasattr(kind, "__missing__") else found
 
-    def _find_methods(self, value: Any, steps: Path) -> list[tuple[FunctionType, Any]]:
+    def _find_methods(self, value: Any, steps: Path) -> list[tuple[Any, Any]]:
         """Return the program's functions that the first steps run, each with its first argument."""
         if type(value) is MethodType:
             return [(value.__func__, value.__self__)] * self._is_own_method(value.__func__)
@@ -245,7 +245,7 @@ class Paths:
         methods = [*_bind_members(members, value, kind)]
         return methods if all(self._is_own_method(it) for it, _ in methods) else []
 
-    def _list_properties(self, value: Any, steps: Path) -> list[tuple[FunctionType, Any]]:
+    def _list_properties(self, value: Any, steps: Path) -> list[tuple[Any, Any]]:
         """A live object does not count, so a library's property must lead to its attributes."""
         member = find_in_class(type(value), steps[0]) if steps and type(steps[0]) is str else None
         if type(member) is not property or type(member.fget) is not FunctionType:
@@ -274,10 +274,6 @@ def _has_plain_lookup(kind: type) -> bool:
     """Return whether no native class may compute an attribute that it does not declare."""
     lookup = find_in_class(kind, "__getattribute__")
     return getattr(lookup, "__objclass__", None) is object or kind.__name__ == "SimpleNamespace"
-
-
-def _read_current_app(proxy: Any) -> Any:
-    return object.__getattribute__(proxy, "_get_current_object")()
 
 
 def _unwrap_member(member: Any) -> Any:

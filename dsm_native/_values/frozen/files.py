@@ -470,6 +470,8 @@ class _Request:
         from dsm_native._values.frozen.file_writer import write_draft
         from dsm_native._values.frozen.spares import update_spares
 
+        is_empty = False
+
         def describe(contents: Contents) -> dict[str, Any]:
             nonlocal is_empty
             if (is_empty := contents.is_empty()) and sources and is_iterator:
@@ -495,7 +497,6 @@ class _Request:
             code = {"fingerprint": self._origin.hash_code(), "labels": self._origin.list_labels()}
         with (explaining := ExplainingErrors("build", self._path)):
             sources, records = _retry_stale(read_sources)
-        is_empty = False
         with self._origin.watch_build() if self._version is None else nullcontext() as end_build:
             write_draft(draft, explaining, build(), self.options, describe)
         return is_empty

@@ -229,14 +229,14 @@ def fee(): return application.state.fee
 
 @pytest.mark.parametrize(
     ("library", "setup", "worker"),
-    [("flask", FLASK, "sync"), ("fastapi", FASTAPI, "uvicorn.workers.UvicornWorker")],
+    [("flask", FLASK, "sync"), ("fastapi", FASTAPI, "asgi")],
     ids=["flask", "fastapi"],
 )
 def test_workers_share_a_result_beside_secrets_and_connections(
     nodeless, tmp_path, library, setup, worker
 ):
-    for name in library, "gunicorn", "uvicorn":
-        pytest.importorskip(name)
+    pytest.importorskip(library)
+    pytest.importorskip("gunicorn.workers.gasgi" if worker == "asgi" else "gunicorn")
     (tmp_path / "app.py").write_text(SITE % setup)
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-import time
 import types
 
 import pytest
+from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._values.fingerprints import changes
@@ -35,6 +35,7 @@ def start(shared, label, tmp_path, monkeypatch):
     [
         ("it = argparse.Namespace(vat=19)", "it.vat"),
         ("it = {'vat': 19}", "it['vat']"),
+        ("class C(dict): pass\nit = C(vat=19)", "it['vat']"),
         ("it = [19]", "it[0]"),
         ("class it: vat = 19", "it.vat"),
         ("class C: vat = 19\nit = C()", "it.vat"),
@@ -171,8 +172,6 @@ def test_failed_refresh_names_the_function_and_no_argument(start):
     shop = start("def user(token):\n if runs.append(1) or runs[1:]: raise KeyError(token)\n")
     user = dsm.memoize("refreshed", fresh=0.001, ttl=3600)(shop.user)
     user("secret")
-    started = time.monotonic()
-    with pytest.warns(RuntimeWarning, match="a result of shop.user.*KeyError") as caught:  # noqa: PT031
-        while len(shop.runs) < 2 and time.monotonic() < started + 60:
-            user("secret")
+    with pytest.warns(RuntimeWarning, match="a result of shop.user.*KeyError") as caught:
+        eventually(lambda: user("secret") or shop.runs[1:], "the result is refreshed")
     assert "secret" not in str(caught[0].message)

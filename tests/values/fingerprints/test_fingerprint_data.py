@@ -330,5 +330,5 @@ def rate(): return models.Rate().n
 print(dsm.memoize("late", cluster={shared.name!r})(rate)())
 print(dsm.open_frozen({os.path.abspath("t")!r}, build=lambda: [rate()])[0])
 """
-    found = [run(script % text).stdout.split() for text in (source % 22, "")]
-    assert found == [["1", "1"], ["22", "22"]]
+    runs = [run(script % text) for text in (source % 22, "")]
+    assert [it.stdout.split() for it in runs] == [["1", "1"], ["22", "22"]], runs[0].stderr
