@@ -170,7 +170,7 @@ class CallSizes:
         """Record a batch. A buffer that the previous one also had is shared, and does not count."""
         known = {(address(raw), raw.nbytes): raw for raw in (one.raw() for one in buffers)}
         new_bytes = sum(size for _, size in known.keys() - self._latest.keys())
-        extents = {(one.file.path, one.index, one.length) for one in held}
+        extents = {(one.file.path, one.index, one.count_bytes()) for one in held}
         new_bytes += sum(length for *_, length in extents - self._extents)
         self._extents = extents
         self._arguments, self._latest = (len(data) + new_bytes) // calls, known

@@ -88,9 +88,9 @@ class PoolErrors:
             return ""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return (
-            f"cannot pass a value between the processes of a pool: {cause}. Each tensor or "
-            f"connection that is passed holds one while it exists, and the limit is {limit}. "
-            "Pass numpy arrays (tensor.numpy()) instead, or raise the limit with `ulimit -n`."
+            f"cannot pass a value between the processes of a pool: {cause}. Each tensor, "
+            f"HashTable or connection holds one while it exists, and the limit is {limit}. Pass "
+            "numpy arrays (tensor.numpy(), table.to_numpy()), or raise the limit with `ulimit -n`."
         )
 
     def for_lost_worker(self, message: str, pid: int, ending: str) -> BaseException:

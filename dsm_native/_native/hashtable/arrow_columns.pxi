@@ -29,12 +29,12 @@ cdef struct ArrowStream:
 cdef struct StringView:
     int32_t length, prefix, buffer, offset
 
-# The dtype of each numeric format, which ends with its size.
+# The dtype of each numeric format, which ends with its size. "d" is a whole decimal of 128 bits.
 cdef dict NUMBER_FORMATS = {
     b"c": "i1", b"C": "u1", b"s": "i2", b"S": "u2", b"i": "i4", b"I": "u4", b"l": "i8", b"L": "u8",
-    b"e": "f2", b"f": "f4", b"g": "f8", b"b": "b1"}
+    b"e": "f2", b"f": "f4", b"g": "f8", b"b": "b1", b"d": "d16"}
 cdef dict STRING_FORMATS = {
-    b"u": STR, b"U": STR, b"vu": STR, b"z": BYTES, b"Z": BYTES, b"vz": BYTES}
+    b"u": STR, b"U": STR, b"vu": STR, b"z": BYTES, b"Z": BYTES, b"vz": BYTES, b"w": BYTES}
 
 
 cdef inline bint has_bit(const uint8_t *bits, int64_t index) noexcept:
@@ -56,10 +56,20 @@ cdef inline int64_t read_index(const ArrowArray *array, char code, int64_t index
     return (<const uint32_t *>data)[index] if code in b"iI" else (<const int64_t *>data)[index]
 
 
+cdef bytes shorten_format(const ArrowSchema *schema):
+    # Drops the parameters of the formats that can be read.
+    code, _, parameters = (<bytes>schema.format).partition(b":")
+    if code == b"w" or (code == b"d" and parameters.split(b",")[1:] in ([b"0"], [b"0", b"128"])):
+        return code
+    return schema.format
+
+
 cdef inline int append_arrow_string(Column *column, const ArrowArray *array, char code,
-                                    int64_t index) except -1:
+                                    int64_t width, int64_t index) except -1:
     cdef const StringView *view
     cdef int64_t start
+    if code == c"w":
+        return append_string(column, array.buffers[1] + (array.offset + index) * width, width)
     if code == c"v":
         view = <const StringView *>array.buffers[1] + array.offset + index
         if view.length <= 12:
@@ -72,8 +82,8 @@ cdef inline int append_arrow_string(Column *column, const ArrowArray *array, cha
 
 
 cdef tuple copy_numbers(const ArrowSchema *schema, const ArrowArray *array):
-    cdef str dtype = NUMBER_FORMATS[schema.format]
-    cdef int64_t index, size = int(dtype[1])
+    cdef str dtype = NUMBER_FORMATS[shorten_format(schema)]
+    cdef int64_t index, size = int(dtype[1:])
     if schema.format[0] == c"b":
         return bytes([has_bit(array.buffers[1], array.offset + index)
                       for index in range(array.length)]), dtype
@@ -88,22 +98,22 @@ cdef int read_chunk(Column *column, object batch, const ArrowSchema *schema,
     cdef const ArrowArray *items = array
     if is_encoded:
         item_schema, items = schema.dictionary, array.dictionary
-    cdef bytes code = item_schema.format
-    cdef int64_t row, index
+    cdef bytes code = shorten_format(item_schema)
+    cdef int64_t row, index, width = int(item_schema.format[2:]) if code == b"w" else 0
     if not array.length:
         return 0
     if code == b"n":
         raise refuse_item(None, TYPE_NAMES[<int>column.kind], column.is_key)
     if not (STRING_FORMATS.get(code) == column.kind
             or (column.kind < STR and code in NUMBER_FORMATS)):
-        raise refuse_column(batch, column.is_key)
+        raise refuse_column(batch, TYPE_NAMES[<int>column.kind], column.is_key)
     if column.kind >= STR or array.null_count or items.null_count:
         for row in range(array.length):
             index = read_index(array, schema.format[0], row) if is_encoded else row
             if is_null(array, row) or is_null(items, index):
                 raise refuse_item(None, TYPE_NAMES[<int>column.kind], column.is_key)
             if column.kind >= STR:
-                append_arrow_string(column, items, item_schema.format[0], index)
+                append_arrow_string(column, items, item_schema.format[0], width, index)
     if column.kind < STR:
         dictionary = copy_numbers(item_schema, items) if is_encoded else ()
         numbers.append(copy_numbers(schema, array) + dictionary)

@@ -6,8 +6,8 @@
 cdef extern from "Python.h":
     Py_ssize_t PySequence_Fast_GET_SIZE(object items)
     PyObject **PySequence_Fast_ITEMS(object items)
-    bint is_exact_int "PyLong_CheckExact"(PyObject *item)
-    bint is_exact_float "PyFloat_CheckExact"(PyObject *item)
+    bint is_int "PyLong_Check"(PyObject *item)
+    bint is_float "PyFloat_Check"(PyObject *item)
     bint is_str "PyUnicode_Check"(PyObject *item)
     bint is_ascii "PyUnicode_IS_COMPACT_ASCII"(PyObject *item)
     bint is_bytes "PyBytes_Check"(PyObject *item)
@@ -117,6 +117,13 @@ cdef inline uint64_t bits_of(double number) noexcept:
 
 
 cdef int encode_other_number(object item, Type kind, bint is_key, uint64_t *out) except -1:
+    cdef const char *name = Py_TYPE(item).tp_name
+    if strncmp(name, b"numpy.int", 9) == 0 or strncmp(name, b"numpy.uint", 10) == 0:
+        item = int(item)
+        return encode_number(<PyObject *>item, kind, is_key, out)
+    if strcmp(name, b"numpy.float32") == 0:
+        item = float(item)
+        return encode_number(<PyObject *>item, kind, is_key, out)
     if not (kind == UINT64 and type(item) is int and 0 <= item < 1 << 64):
         item = convert_number(item, TYPE_NAMES[<int>kind], is_key)
     if kind == FLOAT64:
@@ -129,7 +136,8 @@ cdef int encode_other_number(object item, Type kind, bint is_key, uint64_t *out)
 cdef inline int encode_number(PyObject *item, Type kind, bint is_key, uint64_t *out) except -1:
     cdef int overflow = 0
     cdef int64_t number
-    if is_exact_int(item):
+    cdef double real
+    if is_int(item):
         number = read_int(item, &overflow)
         if not overflow and (kind == INT64 or (kind == UINT64 and number >= 0)):
             out[0] = <uint64_t>number
@@ -137,9 +145,14 @@ cdef inline int encode_number(PyObject *item, Type kind, bint is_key, uint64_t *
         if not overflow and kind == FLOAT64 and -(<int64_t>1 << 53) <= number <= <int64_t>1 << 53:
             out[0] = bits_of(<double>number)
             return 0
-    elif kind == FLOAT64 and is_exact_float(item):
-        out[0] = bits_of(read_float(item))
-        return 0
+    elif is_float(item):
+        real = read_float(item)
+        if kind == FLOAT64:
+            out[0] = bits_of(real)
+            return 0
+        if (0 if kind == UINT64 else -9e18) <= real <= 9e18 and <double><int64_t>real == real:
+            out[0] = <uint64_t><int64_t>real
+            return 0
     return encode_other_number(as_owned(item), kind, is_key, out)
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import operator
 import reprlib
-import sys
 from collections.abc import Iterable, Mapping
 
 from dsm_native.exceptions import (
@@ -45,18 +44,22 @@ def _refuse_batch(batch: object, is_key: bool, remedy: str) -> DSMError:
     )
 
 
-def refuse_column(batch: object, is_key: bool) -> DSMError:
+def refuse_column(batch: object, kind: str, is_key: bool) -> DSMError:
     """Return the error for an array with several columns, or with items of another type."""
-    return _refuse_batch(batch, is_key, "pass one flat column of the table's type")
+    found = getattr(batch, "type", None) if is_arrow(batch) else None
+    found = found or getattr(batch, "dtype", None)
+    cast = f", such as a cast of this {found}" if found else ""
+    return _refuse_batch(batch, is_key, f"pass one flat column of {kind}{cast}")
 
 
 def convert_number(item: Any, kind: str, is_key: bool) -> int | float:
     """Return the `int` or `float` that equals an item."""
-    generic = getattr(sys.modules.get("numpy"), "generic", ())
     try:
-        if isinstance(item, _STRINGS) or (isinstance(item, generic) and item.dtype.kind in "mMc"):
+        if getattr(getattr(item, "dtype", None), "kind", "") in ("m", "M", "c"):
             raise TypeError
-        plain = item.item() if isinstance(item, generic) else item
+        plain = item.item() if getattr(item, "ndim", None) == 0 else item
+        if isinstance(plain, _STRINGS) or getattr(plain, "ndim", 0) or getattr(item, "mask", False):
+            raise TypeError
         if hasattr(plain, "__index__") and not hasattr(plain, "dtype"):
             plain = operator.index(plain)
         number = float(plain) if kind == "float64" else int(plain)
@@ -93,9 +96,10 @@ def prepare_batch(batch: Any, kind: str, is_key: bool) -> Any:
         raise _refuse_batch(batch, is_key, "pass its keys() and its values() separately")
     if is_single_value(batch):
         raise _refuse_batch(batch, is_key, "a call takes many keys, so put a single one in a list")
-    if len(getattr(batch, "shape", ())) > 1:
-        raise refuse_column(batch, is_key)
-    if type(batch).__module__.partition(".")[0] == "pandas" or hasattr(batch, "iloc"):
+    is_pandas = type(batch).__module__.partition(".")[0] == "pandas" or hasattr(batch, "iloc")
+    if len(getattr(batch, "shape", ())) > 1 or (is_pandas and not hasattr(batch, "isna")):
+        raise refuse_column(batch, kind, is_key)
+    if is_pandas:
         batch = _unwrap_pandas(batch, kind, is_key)
     if is_arrow(batch) or not hasattr(batch, "__array__"):
         return batch
@@ -103,7 +107,10 @@ def prepare_batch(batch: Any, kind: str, is_key: bool) -> Any:
 
     if hasattr(batch, "mask") and isinstance(batch, np.ma.MaskedArray) and np.ma.is_masked(batch):
         raise refuse_item(None, kind, is_key)
-    array = np.asarray(batch)
+    try:
+        array = np.asarray(batch)
+    except (TypeError, RuntimeError) as error:  # such as a tensor that requires a gradient
+        raise _refuse_batch(batch, is_key, f"numpy cannot read it ({error})") from None
     if not array.size:
         return []
     if array.dtype.kind in "OUST":
@@ -116,6 +123,8 @@ def _unwrap_pandas(column: Any, kind: str, is_key: bool) -> Any:
     import numpy as np
 
     if isinstance(column.dtype, np.dtype):
+        if column.dtype.kind == "f" and column.isna().any():  # NaN is the null of such a column
+            raise refuse_item(None, kind, is_key)
         return np.asarray(column)
     array = getattr(column, "array", column)
     if hasattr(array, "__arrow_array__") and getattr(column.dtype, "storage", "") == "pyarrow":
@@ -139,12 +148,25 @@ def convert_array(array: Any, kind: str, is_key: bool) -> Any:
         ):
             return result
         # A cast at the ends of the range differs among CPUs, so those numbers are checked singly.
-        magnitude = 2**63 if array.dtype.kind != "f" and kind != "float64" else 2**53
+        magnitude = 2**53 if kind == "float64" else 2**63
         low = 0 if kind == "uint64" else -magnitude
         is_doubtful = (array < low) | (array >= magnitude) | (result != array)
     for index in np.flatnonzero(is_doubtful):
         convert_number(array[index], kind, is_key)
     return result
+
+
+def _read_numbers(data: bytes, dtype: str, is_key: bool) -> Any:
+    import numpy as np
+
+    if dtype != "d16":
+        return np.frombuffer(data, dtype)
+    low, high = np.frombuffer(data, "i8").reshape(-1, 2).T
+    if not high.any():
+        return low.view("u8")
+    for index in np.flatnonzero(high != low >> 63)[:1]:
+        convert_number((int(high[index]) << 64) + int(low[index]) % 2**64, "int64", is_key)
+    return low
 
 
 def join_chunks(chunks: list[tuple[Any, ...]], kind: str, is_key: bool) -> Any:
@@ -153,8 +175,8 @@ def join_chunks(chunks: list[tuple[Any, ...]], kind: str, is_key: bool) -> Any:
 
     arrays = []
     for data, dtype, *dictionary in chunks:
-        array = np.frombuffer(data, dtype)
+        array = _read_numbers(data, dtype, is_key)
         if dictionary:
-            array = np.frombuffer(*dictionary)[array]
+            array = _read_numbers(dictionary[0], dictionary[1], is_key)[array]
         arrays.append(convert_array(array, kind, is_key))
     return arrays[0] if len(arrays) == 1 else np.concatenate([np.empty(0, kind), *arrays])

@@ -12,8 +12,10 @@ cdef extern from "hashtable/batch.h" nogil:
         DSM_HT_INT64
         DSM_HT_UINT64
         DSM_HT_STRING
+    ctypedef struct dsm_ht_shm:
+        uint64_t backed
     ctypedef struct dsm_ht:
-        pass
+        dsm_ht_shm *shared
     dsm_status dsm_ht_open(dsm_ht *table, const dsm_os_segment *file) noexcept
     dsm_status dsm_ht_create(dsm_ht *table, dsm_ht_key_type key_type, cbool is_float,
                              uint64_t seed) noexcept

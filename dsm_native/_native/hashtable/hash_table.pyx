@@ -19,7 +19,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error, no_fault
 from dsm_native._native.values.codec cimport fill_key
 from libc.stdlib cimport free, realloc
-from libc.string cimport memcpy, memset, strcmp
+from libc.string cimport memcpy, memset, strcmp, strncmp
 
 import os
 
@@ -100,6 +100,10 @@ cdef class TableMemory:
 
     def __dealloc__(self):
         dsm_ht_close(&self.raw)
+
+    def count_bytes(self):
+        """Return the table's memory."""
+        return self.raw.shared.backed
 
     def create(self, str key_type not None, str value_type not None):
         """Initialize a new file."""

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.value_digest import ByValue, digest_value, name_definition
 from dsm_native._tasks.residents.batching import get_max_size
 from dsm_native._tasks.shipping.namespaces import globals_of
+from dsm_native._values.arrays.shared_views import identify_writable
 
 _LITERALS = (int, float, complex, bool, str, bytes, type(None))
 _ITEMS_MAX, _DEPTH_MAX = 100, 3  # a larger container is data
@@ -184,7 +185,8 @@ class _ByName(ByValue):
         # A handle has this method if its pickle differs from one process or moment to the next.
         if (identify := getattr(type(value), "_identify_shared", None)) is not None:
             return type(value), *identify(value)
-        return super().persistent_id(value)
+        # The actor writes to this memory, so an equal copy is another argument.
+        return identify_writable(value) or super().persistent_id(value)
 
     def identify(self, definition: Any) -> str:
         return name_definition(definition)  # its code is compared separately

@@ -85,6 +85,7 @@ class MemoryFile:
 
     unused: Iterator[int]  # the indexes of the unused extents, in the creator
     has_readahead = is_frozen = True
+    is_growing = False
     hold: Hold | None = None  # of a frozen file on NFS
 
     def __init__(self, descriptor: OwnedDescriptor, extent_bytes: int) -> None:
@@ -94,7 +95,8 @@ class MemoryFile:
         self.path: str = call_system("readlink", os.readlink, self.link)
         self.is_frozen = self.path.startswith(_FROZEN_PREFIX)
         is_longer = os.fstat(descriptor.number).st_size > extent_bytes
-        self.is_packed = is_longer and not self.path.startswith(_GROWING_PREFIX)
+        self.is_growing = self.path.startswith(_GROWING_PREFIX)
+        self.is_packed = is_longer and not self.is_growing
         self.pending: set[int] = set()  # the extents that were pinned when they were unmapped here
         _register(files, self.path, self)
 
@@ -195,6 +197,10 @@ class Extent(SharedMapping):
     is_frozen: bool  # whether it holds results of `freeze`, and then nothing else
     contents: Any = None  # of a growing extent: the mappings of its whole file
     loan: weakref.ref[Any] | None = None  # see `shared_views.count_new_bytes`
+
+    def count_bytes(self) -> int:
+        """Return the memory that the extent keeps alive, at most."""
+        return self.length if self.contents is None else int(self.contents.count_bytes())
 
     def view(self, offset: int, size: int) -> memoryview:
         """Return a writable range."""

@@ -81,7 +81,7 @@ def open_extent(
             "the same user and group, and free file descriptors",
         ) from None
     if _reused:
-        _release_dropped(length)
+        _release_dropped(sys.maxsize if extent.file.is_growing else length)
     if not may_retain:
         return extent
     if key in _recent:

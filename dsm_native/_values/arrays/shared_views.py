@@ -83,6 +83,19 @@ def needs_reducer(value: Any) -> bool:
     return find_extent(address) is not None or _find_name(value, address) is not None
 
 
+def identify_writable(value: Any) -> tuple[Any, ...] | None:
+    """Return what identifies a writable shared array or table in every process, or else None."""
+    if reduce := owner_reducers.get(type(value)):
+        extent, *_, is_read_only = reduce(value)[1]
+        return None if is_read_only else (extent.file.path,)
+    extent = find_extent(address) if by_address and (address := _locate(value)) else None
+    if extent is None or extent.is_frozen or not _is_writable(value):
+        return None
+    strides = value.strides if hasattr(value, "flags") else value.stride()
+    layout = address - extent.address, tuple(value.shape), strides, str(value.dtype)
+    return extent.file.path, extent.index, *layout
+
+
 def watch_named(elements: Any, name: str) -> None:
     """Have calls send a writable view of a named array as a read-only copy."""
     if (start := find_address(elements)) not in _named:
@@ -175,7 +188,7 @@ def count_new_bytes(held: list[Any]) -> int:
         if type(extent) is Extent:
             if (loan := extent.loan and extent.loan()) is None:
                 extent.loan = weakref.ref(loan := _Loan())
-                total += extent.length
+                total += extent.count_bytes()
             held.append(loan)
     return total
 

@@ -6,6 +6,7 @@ as for an array of `zeros`, and each process then maps the rest as far as the ta
 
 from __future__ import annotations
 
+import contextlib
 import math
 import pickle
 import sys
@@ -34,8 +35,9 @@ def _name_type(kind: Any, argument: str, choices: tuple[str, ...]) -> str:
     if kind in (str, bytes, int, float) and isinstance(kind, type):
         name = kind.__name__
     elif numpy and isinstance(kind, numpy.dtype | type):
-        dtype = numpy.dtype(kind)
-        name = {"U": "str", "T": "str", "S": "bytes"}.get(dtype.kind, dtype.name)
+        with contextlib.suppress(TypeError):  # an abstract class, such as `numpy.integer`
+            dtype = numpy.dtype(kind)
+            name = {"U": "str", "T": "str", "S": "bytes"}.get(dtype.kind, dtype.name)
     if not isinstance(name, str) or (name := _OTHER_NAMES.get(name, name)) not in choices:
         raise ArgumentTypeError(
             f"cannot create a HashTable with {argument}={kind!r}; choose from {', '.join(choices)}"

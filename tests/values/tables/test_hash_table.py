@@ -176,7 +176,11 @@ def test_other_numbers_and_strings_are_converted_exactly():
     ):
         numbers.add(batch, np.array(2.0))
     numbers.add([1, 2], pa.array([False, False, True])[1:])
-    assert read(numbers) == {1: 18, 2: 19, 3: 18, 4: 18}
+    numbers.add(pa.array([3, 4], pa.decimal128(38, 0)), pa.array([9, 1, -1], pa.decimal128(9))[1:])
+    assert read(numbers) == {1: 18, 2: 19, 3: 19, 4: 17}
+    digests = dsm.HashTable(bytes)
+    digests.add(pa.array([b"ab", b"cd", b"e\0"], pa.binary(2))[1:])
+    assert read(digests) == {b"cd": 1, b"e\0": 1}
     for batch in np.array(["a"]), pd.Categorical(["a"]), pl.Series(["a"], dtype=pl.Categorical):
         texts.add(batch)
     texts.add(["\udc80", "a\0"])
@@ -222,6 +226,13 @@ BAD_CALLS = [
     (int, float, [1, 2], np.array([1, 2**63 - 1])),
     (int, float, [1, 2], np.array([1, 1j])),
     (int, float, [1, 2], [1, Decimal("0.1")]),
+    (int, float, [1, 2], np.array(2**53 + 1)),
+    (int, float, [1, 2], [1, np.ma.masked]),
+    (int, float, [1, 2], pd.Series([1.0, None])),
+    (int, int, [1, 2], [np.int8(1), np.uint64(2**63)]),
+    (int, int, [1, 2], pa.array([-1, 2**63], pa.decimal128(38))),
+    (int, int, [1, 2], pa.array([1, 2], pa.decimal128(9, 2))),
+    (str, int, pd.Series(["a"]).str, 1),
     (int, float, [1, 2], pa.array([1.0, None])),
     (int, float, [1, 2], pl.Series([1.0, None])),
     (int, float, [1, 2], pd.Series([1.0, None], dtype="Float64")),

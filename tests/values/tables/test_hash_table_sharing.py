@@ -135,6 +135,37 @@ def test_table_is_freed_with_its_last_user():
         eventually(lambda: all(path not in one.read_text() for one in maps), "the release")
 
 
+def test_worker_releases_dropped_tables_before_it_opens_another():
+    def list_tables(_table):
+        lines = Path("/proc/self/maps").read_text().splitlines()
+        return {line.split()[5] for line in lines if "dsm-array-growing" in line}
+
+    with mp.get_context("fork").Pool(1) as pool:
+        inherited = pool.apply(list_tables, (None,))
+        for _ in range(8):
+            table = dsm.HashTable(int)
+            pool.apply(len, (table,))
+            assert len(pool.apply(list_tables, (table,)) - inherited) <= 3
+
+
+class Writer:
+    def __init__(self, target):
+        self.target = target
+
+
+def test_named_actor_knows_shared_memory_by_its_identity(name):
+    with dsm.open(name, nodes=1) as cluster:
+        for label, first, second in (
+            ("table", table := dsm.HashTable(int), dsm.HashTable(int)),
+            ("array", array := dsm.zeros(1), dsm.zeros(1)),
+        ):
+            cluster.actor(Writer, args=(first,), name=label)
+            with pytest.raises(dsm.UsageError, match="other arguments"):
+                cluster.actor(Writer, args=(second,), name=label)
+            table.add([1]) if first is table else array.fill(1)
+            cluster.stop_actor(cluster.actor(Writer, args=(first,), name=label))
+
+
 @pytest.mark.parametrize("limit", ["RLIMIT_AS", "RLIMIT_FSIZE"])
 def test_table_that_cannot_grow_raises_and_stays_usable(limit):
     check_script(f"""
