@@ -183,7 +183,8 @@ def output_of(name: str, folder: Path) -> str:
         check=False,
     )
     assert ran.returncode == 0, ran.stderr
-    retried = dict.fromkeys(["one_copy", "first_screen", "bank", "heat", "camera_slots"], "SIGKILL")
+    killing = ["one_copy", "first_screen", "bank", "heat", "camera_slots", "wordcount"]
+    retried = dict.fromkeys(killing, "SIGKILL")
     expected = {**retried, "convert_files": "5000/5000"}.get(name)
     assert expected in ran.stderr if expected else not remove_dask_noise(ran.stderr), ran.stderr
     return ran.stdout

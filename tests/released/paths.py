@@ -61,7 +61,8 @@ def reconstructors() -> Iterator[object]:
 
 
 def own_paths(things: Iterable[object]) -> set[str]:
-    return {path_of(it) for it in things if getattr(it, "__module__", "").startswith("dsm_native")}
+    modules = ((it, getattr(it, "__module__", "") or "") for it in things)  # None for `__new__`
+    return {path_of(it) for it, module in modules if module.startswith("dsm_native")}
 
 
 if __name__ == "__main__":
