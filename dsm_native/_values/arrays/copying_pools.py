@@ -27,6 +27,9 @@ def protect_copies() -> None:
     dask, joblib = upstream.find_imported("dask"), upstream.find_imported("joblib")
     if hasattr(dask, "config") and not dask.config.get("func_dumps", None):
         dask.config.set(func_dumps=_DaskDumps())
+        yaml = upstream.find_imported("yaml")
+        for dumper in (yaml.Dumper, yaml.SafeDumper) if yaml else ():
+            dumper.add_representer(_DaskDumps, lambda writer, _: writer.represent_str(""))
     backends = getattr(getattr(joblib, "parallel", None), "BACKENDS", {})
     backend: Any = backends.get("multiprocessing")
     if getattr(backend, "__module__", "").startswith("joblib."):
@@ -39,8 +42,8 @@ def protect_copies() -> None:
 class _DaskDumps(str):
     """Pickles the calls of Dask's scheduler "processes".
 
-    Dask sends its configuration to other hosts as JSON. This is an empty string there, which
-    selects the default.
+    Dask sends its configuration to other hosts as JSON, and programs save it as YAML. This is an
+    empty string in both, which selects the default.
     """
 
     __slots__ = ()
@@ -51,6 +54,9 @@ class _DaskDumps(str):
     def __call__(self, value: Any) -> bytes:
         _create_pickler_class()(file := io.BytesIO(), pickle.HIGHEST_PROTOCOL).dump(value)
         return file.getvalue()
+
+    def __deepcopy__(self, memo: object) -> _DaskDumps:
+        return self
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A worker pickles its results as it does by default."""
@@ -81,12 +87,14 @@ def _create_pickler_class() -> Any:
 def _extend_backend(base: Any) -> Any:
     class MultiprocessingBackend(base):  # type: ignore[misc]
         def configure(self, *args: Any, **options: Any) -> Any:
+            settings = getattr(self, "backend_kwargs", {}) | options
             # The pool adds its own reducers to this dict, and reads it for each call.
-            reducers = options.setdefault("forward_reducers", {})
+            reducers = options["forward_reducers"] = dict(settings.get("forward_reducers") or {})
             worker_count = super().configure(*args, **options)
+            if own := reducers.get(plain := sys.modules["numpy"].ndarray):
+                reducers[plain] = partial(_reduce_for_joblib, own)
             for kind in list_array_classes():
-                own = reducers.get(kind)
-                reducers[kind] = partial(_reduce_for_joblib, own) if own else reduce_array
+                reducers.setdefault(kind, reduce_array)
             return worker_count
 
         def __reduce__(self) -> tuple[Any, ...]:

@@ -181,7 +181,12 @@ def call(function, argument):
     parallel = joblib.Parallel(2, backend="multiprocessing", mmap_mode="c")
     return parallel([joblib.delayed(function)(argument)])[0]
 """
-    check(source + COPIES)
+    own_choice = """
+reducers = {np.ma.MaskedArray: lambda _: (list, (), None, iter("own"))}
+with joblib.parallel_config("multiprocessing", n_jobs=2, forward_reducers=reducers):
+    assert joblib.Parallel()([joblib.delayed("".join)(sent[2])]) == ["own"]
+"""
+    check(source + COPIES + own_choice)
 
 
 def test_dasks_scheduler_processes_sends_read_only_copies():
@@ -193,6 +198,9 @@ def call(function, argument):
 """
     own_choice = """
 assert not dask.config.deserialize(dask.config.serialize(dask.config.config))["func_dumps"]
+import copy, yaml
+for dump in yaml.dump, yaml.safe_dump:
+    assert yaml.safe_load(dump(copy.deepcopy(dask.config.config)))["func_dumps"] == ""
 dask.config.set(func_dumps=pickle.dumps)
 dsm.zeros(1)
 assert dask.config.get("func_dumps") is pickle.dumps
