@@ -18,7 +18,15 @@ from deferred_nodes import DeferredCluster
 from hypothesis import HealthCheck, settings
 from members import NEVER_SUSPECT
 from orders import Orders
-from processes import PREFIX, TESTS, TIMEOUT_S, WARNING_RULES, await_removal, fresh_name
+from processes import (
+    PREFIX,
+    TESTS,
+    TIMEOUT_S,
+    WARNING_RULES,
+    await_removal,
+    fresh_name,
+    segments_of,
+)
 from shards import pytest_select_shard  # noqa: F401 - a hook
 
 import dsm_native as dsm
@@ -133,6 +141,8 @@ def name() -> Iterator[str]:
     """A new cluster name. No segment or node of that name may remain after the test."""
     fresh = fresh_name()
     yield fresh
+    if segments_of(fresh):
+        gc.collect()  # an exception's cycle may hold an exported array, which is a client
     await_removal(fresh)
 
 
