@@ -86,11 +86,12 @@ def _create_pickler_class() -> Any:
 @cache
 def _extend_backend(base: Any) -> Any:
     class MultiprocessingBackend(base):  # type: ignore[misc]
-        def configure(self, *args: Any, **options: Any) -> Any:
+        def configure(self, n_jobs: Any = 1, *args: Any, **options: Any) -> Any:
+            n_jobs = self.effective_n_jobs(n_jobs)  # from this frame, its warnings name joblib
             settings = getattr(self, "backend_kwargs", {}) | options
             # The pool adds its own reducers to this dict, and reads it for each call.
             reducers = options["forward_reducers"] = dict(settings.get("forward_reducers") or {})
-            worker_count = super().configure(*args, **options)
+            worker_count = super().configure(n_jobs, *args, **options)
             if own := reducers.get(plain := sys.modules["numpy"].ndarray):
                 reducers[plain] = partial(_reduce_for_joblib, own)
             for kind in list_array_classes():

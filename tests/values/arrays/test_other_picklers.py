@@ -185,6 +185,11 @@ def call(function, argument):
 reducers = {np.ma.MaskedArray: lambda _: (list, (), None, iter("own"))}
 with joblib.parallel_config("multiprocessing", n_jobs=2, forward_reducers=reducers):
     assert joblib.Parallel()([joblib.delayed("".join)(sent[2])]) == ["own"]
+import multiprocessing, warnings
+multiprocessing.current_process().daemon = True
+with warnings.catch_warnings(record=True) as nested:
+    call(abs, 1)
+assert [one.filename for one in nested] == [joblib.parallel.__file__]
 """
     check(source + COPIES + own_choice)
 
