@@ -18,6 +18,7 @@ from campaigns import LONG
 from processes import ROOT, environment
 
 import dsm_native as dsm
+from dsm_native._store.checkpoints.frames import FORMAT
 from dsm_native._tools.cli import service
 
 APPLICATION = """
@@ -42,6 +43,12 @@ def read_steps(name):
     page = (ROOT / "docs/upgrading.md").read_text()
     section = page.partition("## Upgrading a running cluster")[2].partition("\n## ")[0]
     return re.split(r"^\d\. ", re.sub(r"\bshop\b(?!-)", name, section), flags=re.M)[1:]
+
+
+def test_first_row_of_the_table_has_the_current_layout_and_format():
+    layout = re.search(r"DSM_LAYOUT_VERSION (\d+)", (ROOT / "csrc/mem/layout.h").read_text())[1]
+    row = re.search(r"^\| \d\S* (.*)", (ROOT / "docs/upgrading.md").read_text(), flags=re.M)[1]
+    assert row == f"| {layout} | {FORMAT} | 1 to {FORMAT} |"
 
 
 @pytest.fixture(
