@@ -9,6 +9,7 @@ import decimal
 import functools
 import math
 import types
+from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -24,6 +25,27 @@ class Account:
     @functools.cached_property
     def doubled(self):
         return 2 * self.balance
+
+
+@dataclasses.dataclass
+class Order:
+    """Reading an instance or creating another changes attributes that are not its value."""
+
+    created: ClassVar[int] = 0
+    weights: np.ndarray = property(lambda _self: np.zeros(3), lambda _self, _weights: None)
+    cached: int = dataclasses.field(default=0, compare=False)
+
+    def __post_init__(self):
+        Order.created += 1
+
+
+@dataclasses.dataclass(slots=True)
+class Basket:
+    items: list
+
+
+def create_tree():
+    return collections.defaultdict(create_tree)
 
 
 class Incomparable:
@@ -44,6 +66,8 @@ CHANGES = [
     (collections.Counter("a"), lambda value: value.update("a")),
     (collections.OrderedDict(a=1, b=2), lambda value: value.move_to_end("a")),
     (collections.defaultdict(list), lambda value: value["new"].append(1)),
+    (create_tree(), lambda value: value["new"].update(leaf=1)),
+    (Basket([]), lambda value: value.items.append(1)),
     (collections.deque([1]), lambda value: value.append(2)),
     (Account(100), lambda value: setattr(value, "balance", 70)),
 ]
@@ -93,9 +117,14 @@ def test_commit_refuses_a_change_of_any_read(mapping):
         for number in range(40):
             transaction["a"].extend([1] * (number == changed))
 
+    def store_another_read(transaction):
+        transaction["a"].append(1)
+        transaction["a"] += [2]
+
     mapping["a"] = []
     for function in (
         change_own_write,
+        store_another_read,
         lambda transaction: transaction.setdefault("new", []).append(1),
         lambda transaction: transaction.region(mapping).get("a").append(1),
         *(functools.partial(change_one_of_many, changed=number) for number in (0, 20, 39)),
@@ -109,8 +138,9 @@ def test_commit_refuses_a_change_of_any_read(mapping):
 def test_commit_accepts_a_change_that_was_stored_or_deleted(mapping):
     mapping.update({key: [0] for key in (1, "deleted", "popped", "template", "copied")})
     with mapping.transaction() as transaction:
-        transaction[1].append(1)
-        transaction[1.0] += [2]
+        (items := transaction[1]).append(2)
+        assert transaction[1] == [0]
+        transaction[1.0] = list(items)
         transaction["deleted"].clear()
         del transaction["deleted"]
         transaction.pop("popped").clear()
@@ -128,10 +158,14 @@ def test_commit_accepts_every_unchanged_value(mapping):
         "odd": [cycle, {math.nan}, np.full(3, math.nan), Incomparable(), {Incomparable(): 1}],
         "account": Account(math.nan),
         "counts": collections.defaultdict(int),
+        "nested": [collections.defaultdict(collections.Counter), create_tree()],
+        "order": Order(),
         "balance": 1000,
     }
     with mapping.transaction() as transaction:
         value = transaction["a"]
         value["balance"] += 0
+        value["order"].cached = Order().created
+        assert not any(lookup["missing"]["too"] for lookup in value["nested"])
         transaction["b"] = math.isnan(value["account"].doubled), value["counts"]["missing"]
     assert mapping["b"] == (True, 0)

@@ -4,13 +4,12 @@
 # A read makes a shallow copy of each container within the value. The commit compares each container
 # with its copy. Python skips identical items in that comparison, so an unchanged value runs no
 # `__eq__`, and NaN equals itself. The state of other objects is ignored, because reading may change
-# it, as a cached property does. The public fields of a dataclass count as a container.
+# it, as a cached property does. The plain fields of a dataclass count as a container.
 from collections import OrderedDict, defaultdict, deque
+from types import MemberDescriptorType
 
 cdef enum:
     READS_PER_KEY = 16  # the first and the latest reads of a key are retained until the commit
-
-cdef tuple EMPTY_DEFAULTS = (int, float, str, bool, list, dict, set)
 
 
 cdef inline bint is_plain(object value) noexcept:
@@ -36,20 +35,41 @@ cdef object copy_container(object value):
         return set(value)
     if issubclass(kind, deque):
         return [*deque.__iter__(value)]
-    fields = getattr(kind, "__dataclass_fields__", None)
-    if fields is None:
-        return None
-    return {name: getattr(value, name, None) for name in fields if not name.startswith("_")}
+    return copy_fields(value) if hasattr(kind, "__dataclass_fields__") else None
+
+
+cdef dict copy_fields(object value):
+    # Omits what may differ in an unchanged instance: class variables, private fields, fields that
+    # `==` ignores, and the results of descriptors.
+    from dataclasses import fields  # slow to import, and loaded already
+    cdef dict copy = {}
+    for field in fields(value):
+        if field.compare and not field.name.startswith("_"):
+            member = type(getattr(type(value), field.name, None))
+            if member is MemberDescriptorType or not hasattr(member, "__get__"):
+                copy[field.name] = getattr(value, field.name, None)
+    return copy
+
+
+cdef bint is_empty_default(object item, object factory) except -1:
+    # Whether mere lookups in a defaultdict with this factory may have added the item.
+    if factory is None or item is None or isinstance(factory, type) and type(item) is not factory:
+        return False
+    if type(item) is not defaultdict:
+        return not item
+    for inner in item.values():
+        if not is_empty_default(inner, item.default_factory):
+            return False
+    return True
 
 
 cdef bint has_changed(object value, object before) except -1:
     kind = type(value)
     now = value if kind is type(before) else copy_container(value)
     try:
-        if kind is defaultdict and value.default_factory in EMPTY_DEFAULTS:
-            # A lookup of a missing key adds it.
+        if kind is defaultdict:  # a lookup of a missing key adds it
             now = {key: item for key, item in now.items()
-                   if key in before or type(item) is not value.default_factory or item}
+                   if key in before or not is_empty_default(item, value.default_factory)}
         return not now == before
     except Exception:  # an item was replaced by one that cannot be compared, such as an array
         return True
@@ -135,11 +155,17 @@ cdef class ReadValues:
 
     cpdef note_write(self, slot, value):
         """Record that a key was stored or deleted. `value` may have been read from another key."""
-        cdef Reading reading = self.by_address.pop(id(value), None)
-        if reading is not None:
-            reading.copies = None
-        for reading in self.by_slot.pop(slot, ()):
-            self.by_address.pop(id(reading.value), None)
+        cdef Reading reading, stored = self.by_address.pop(id(value), None)
+        readings = self.by_slot.pop(slot, ())
+        if stored is not None:
+            stored.copies = None
+        # A new value may derive from any read of the key. One read lacks the changes to the others.
+        drops_others = stored is not None and stored in readings
+        for reading in readings:
+            if drops_others and reading.is_changed():
+                self.by_slot.setdefault(slot, []).append(reading)
+            else:
+                self.by_address.pop(id(reading.value), None)
 
     def find_change(self):
         """Return the error for a value that was changed in place, or None."""
