@@ -54,7 +54,8 @@ def every_kill(
 
     Only calls from the function's own process count. In a call on many keys, such as `update`,
     `put_many` or `clear`, each key counts as a call. A method that was bound earlier
-    (`put = region.put`) does not count. This call blocks until all runs have finished.
+    (`put = region.put`) does not count. No kill falls within a batch of a `HashTable`, or between
+    writes to raw memory or files. This call blocks until all runs have finished.
 
     Args:
         function: The function to test, which may be `async`. It runs in a forked child and must
