@@ -1,5 +1,8 @@
 from collections.abc import Callable
 
+from typing_extensions import disjoint_base
+
+@disjoint_base
 class ImportLock:
     def __init__(self, create: Callable[[], object]) -> None: ...
     def acquire(self, blocking: bool = True) -> bool: ...

@@ -103,6 +103,7 @@ def test_process_gets_the_table_by_reference(method):
 
 
 def test_joblib_gets_the_table_by_reference():
+    pytest.importorskip("joblib")
     check_script("""
 import dsm_native as dsm, joblib
 table = dsm.HashTable(str)
