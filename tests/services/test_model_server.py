@@ -112,8 +112,30 @@ def test_other_program_neither_restarts_the_actor_nor_gets_another_model(start, 
     assert start("ask(); time.sleep(3600)") == ["a 1"]
     assert re.match("CodeMismatchError.*value of WEIGHTS,", *start("ask()", WEIGHTS="b"))
     assert re.match("CodeMismatchError.*other arguments", *start("ask('!')"))
-    assert start("ask()", HOME="/", VERBOSE="1") == ["a 2"]
+    assert start("ask()", argv=["job"], HOME="/", VERBOSE="1") == ["a 2"]
     unit.expect("differs in VERBOSE\n")
+
+
+def test_second_start_of_a_server_is_refused_the_model_of_an_earlier_deploy(start, unit, tmp_path):
+    (release := tmp_path / "release").mkdir()
+    (release / "a").write_text("new")
+    assert start("ask(); time.sleep(3600)") == ["a 1"]
+    assert re.match("CodeMismatchError.*value of REVISION,", *start("ask()", REVISION="2"))
+    [answer] = start("ask()", cwd=release, argv=["--port", "2"])
+    assert re.match("CodeMismatchError.*another directory", answer)
+    assert start("sys.argv[0] = 'job.py'; ask()", cwd=release) == ["a 2"]
+    unit.expect("differs in its directory\n")
+
+
+def test_child_of_a_reloader_shares_the_actor_of_its_parent(start, unit):
+    reloader = """
+ask()
+if "RUN_MAIN" not in os.environ:
+    import subprocess
+    subprocess.run(sys.orig_argv, env=os.environ | {"RUN_MAIN": "true"}, check=True)
+"""
+    assert start(reloader, 2) == ["a 1", "a 2"]
+    unit.expect("differs in RUN_MAIN\n")
 
 
 def test_module_from_a_folder_of_the_constructor_is_compared_with_its_own_file(start, tmp_path):

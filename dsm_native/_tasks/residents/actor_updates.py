@@ -159,22 +159,35 @@ def is_alike(launch: Launch) -> bool:
     return theirs == own
 
 
-def _compare_programs(name: str, theirs: Invocation, own: Invocation) -> str:
-    """Name the variables that two programs set to different values. Log those that only one sets.
+def _is_child_of_creator(record: Resident) -> bool:
+    with contextlib.suppress(OSError):  # the main process has just exited
+        return Stat(find_main_process()[0]).parent == _find_creator(record)[0]
+    return False
 
-    Two programs always differ in something, so only a contradiction keeps them from sharing.
+
+def _compare_programs(name: str, record: Resident, theirs: Invocation, own: Invocation) -> str:
+    """Name a difference that keeps another program from sharing an actor. Log any other one.
+
+    Two programs always differ in something, so a variable that only one sets does not suffice,
+    nor does the directory. Between two starts of one program, they are what a deploy has changed.
     """
     changed = {key for key, _ in theirs.variables.items() ^ own.variables.items()}
     changed -= _LOGIN_VARIABLES
     conflicts = changed & theirs.variables.keys() & own.variables.keys()
-    names = os.fsdecode(b", ".join(sorted(conflicts or changed)))
-    if changed and not conflicts:
-        warn(
-            "actor %r keeps the variables of the program that uses it, which differs in %s",
-            name,
-            names,
-        )
-    return f"another value of {names}" if conflicts else ""
+    # The reloaders of Flask and Django run their own command again, with additional variables.
+    if theirs.arguments == own.arguments and not _is_child_of_creator(record):
+        conflicts = changed
+    if conflicts:
+        return f"another value of {os.fsdecode(b', '.join(sorted(conflicts)))}"
+    differences = [*map(os.fsdecode, sorted(changed))]
+    if theirs.directory != own.directory:
+        if theirs.arguments[:1] == own.arguments[:1]:
+            return "another directory"
+        differences.append("its directory")
+    if differences:
+        text = "actor %r keeps the environment of the program that uses it, which differs in %s"
+        warn(text, name, ", ".join(differences))
+    return ""
 
 
 def find_change(
@@ -207,7 +220,7 @@ def find_change(
             return change
         return theirs.describe_difference(own)
     if not change and not is_own_server:
-        change = _compare_programs(name, theirs, own)
+        change = _compare_programs(name, record, theirs, own)
     if change:
         raise CodeMismatchError(
             f"cannot open actor {name!r}: it runs {'' if code else 'with '}{change}, and is still "
