@@ -241,7 +241,7 @@ def test_segment_format_is_that_of_the_headers(tmp_path: Path) -> None:
     source = tmp_path / "offsets.c"
     source.write_text(
         '#include <stdio.h>\n#include "array/array.h"\n#include "stripe/slab.h"\n'
-        '#include "sync/sync_queue.h"\n'
+        '#include "sync/sync_queue.h"\n#include "sync/sync_queue_tree.h"\n'
         "int main(void) {\n"
         "dsm_config_shm config = {.node_segment_bytes = 1 << 30, .node_count = 4,"
         ".stripe_count = 4096, .replicas = 2};\ndsm_layout layout;\n"

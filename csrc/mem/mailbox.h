@@ -56,8 +56,8 @@ typedef struct dsm_wakeup_shm {
   dsm_atomic_u64 rung_ns; /* CLOCK_MONOTONIC of the last wake-up; only tunes the spin time */
   dsm_atomic_u64 stay_ns; /* the listener does not leave the signaler's CPU before this time */
   dsm_atomic_u32 called;  /* number of direct calls to the second listener */
-  dsm_atomic_u32 map_items; /* senders only, for monitoring: known items of the running maps */
-  dsm_atomic_u32 map_done;  /* how many of those items are done */
+  dsm_atomic_u32 map_items; /* a sender: known items of its maps; a node: its program */
+  dsm_atomic_u32 map_done;  /* a sender: the items that are done; a node: its invocation */
   uint32_t reserved[3];
 } dsm_wakeup_shm;
 _Static_assert(sizeof(dsm_wakeup_shm) == 64, "one wakeup, one line");

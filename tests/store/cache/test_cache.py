@@ -118,7 +118,7 @@ def test_a_refresh_that_fails_leaves_the_old_value(shared, label):
     cache = shared.cache(label, fresh=600, ttl=6000, load=lambda _: next(values, None) or 1 / 0)
     assert cache["key"] == ["old"]
     advance_clock(cache, 600)
-    with pytest.warns(RuntimeWarning, match="division by zero"):
+    with pytest.warns(RuntimeWarning, match="ZeroDivisionError"):
         assert cache["key"] == ["old"]
     advance_clock(cache, 6000)
     with pytest.raises(ZeroDivisionError):  # it has expired
