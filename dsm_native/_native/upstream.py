@@ -41,7 +41,6 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from importlib.machinery import ModuleSpec
 
 from dsm_native._native.lifetime import proc
 
@@ -61,7 +60,8 @@ SYMBOLS = {
     "concurrent.futures:Future()._done_callbacks": "Results count as unread until they are freed.",
     "importlib:_bootstrap": "Ctrl-C may interrupt a task's import, and pickling may import.",
     "importlib:_bootstrap._module_locks": (
-        "`dsm_native.mp` imports more, and a fork does not wait for the imports of user threads."
+        "`dsm_native.mp` imports more, and a fork does not wait for the imports of user threads. "
+        "A node undoes the variables that an import has set."
     ),
     "concurrent.futures.process:_RemoteTraceback": "A remote traceback has the class of `Pool`.",
     "argparse:ArgumentParser()._actions": "Shells do not complete the names of clusters.",
@@ -451,26 +451,17 @@ def is_being_imported(spec: Any) -> bool:
     return bool(getattr(spec, "_initializing", False))
 
 
-def call_around_import(spec: Any, callback: Callable[[Any, bool], None]) -> None:
-    """Call `callback(spec, is_start)` before and after the import system runs a module.
+def call_after_import(module: str, callback: Callable[[], None]) -> bool:
+    """Call a function when this thread's import of a module ends. Return False if there is none.
 
-    A wrapper of the loader would add a frame to tracebacks, and misplace a module's warnings.
+    Python then frees the module's lock. A wrapper of the loader would add a frame to tracebacks,
+    and misplace the module's warnings.
     """
-    if type(spec) is ModuleSpec:
-        vars(spec)["_dsm_callback"], spec.__class__ = callback, _WatchedSpec
-
-
-class _WatchedSpec(ModuleSpec):
-    """The class of a spec until its module has run."""
-
-    def __setattr__(self, name: str, value: object) -> None:
-        super().__setattr__(name, value)
-        if name == "_initializing":
-            callback = vars(self)["_dsm_callback"]
-            if not value:
-                del vars(self)["_dsm_callback"]
-                self.__class__ = ModuleSpec  # type: ignore[assignment]
-            callback(self, bool(value))
+    reference = find("importlib:_bootstrap._module_locks", {}).get(module)
+    lock = reference and reference()
+    if is_importing := getattr(lock, "owner", None) == _thread.get_ident():
+        weakref.finalize(lock, callback).atexit = False
+    return is_importing
 
 
 def find_imported(name: str) -> Any:

@@ -9,31 +9,28 @@ from __future__ import annotations
 import os
 import posix
 import threading
-from importlib.machinery import ModuleSpec
+from functools import partial
 
 from dsm_native._native import upstream
 from dsm_native._tasks.nodes.surroundings import NODE_VARIABLES, Place, Variables, switches
 
 # By name and earlier value, the value after an import. None stands for an unset variable.
 _changes: dict[tuple[bytes, bytes | None], bytes | None] = {}
-# By thread, its outermost import, with the variables and the finished switches at the start.
-_running: dict[int, tuple[ModuleSpec, Variables, int]] = {}
+_importing: set[int] = set()  # the threads whose outermost import is watched
 
 
-def watch_import(spec: ModuleSpec) -> None:
-    """Record the changes of the variables while this module runs."""
-    if threading.get_ident() not in _running:
-        upstream.call_around_import(spec, _note_step)
+def watch_import(module: str) -> None:
+    """Record the changes of the variables until the calling thread has imported this module."""
+    if (thread := threading.get_ident()) not in _importing:
+        finish = partial(_note_changes, thread, switches[1], posix.environ.copy())
+        if upstream.call_after_import(module, finish):
+            _importing.add(thread)
 
 
-def _note_step(spec: ModuleSpec, is_start: bool) -> None:
-    thread, finished, now = threading.get_ident(), switches[1], posix.environ.copy()
-    if is_start:
-        _running.setdefault(thread, (spec, now, finished))
-    elif thread in _running and _running[thread][0] is spec:
-        _, before, finished = _running.pop(thread)
-        if switches[0] != finished:  # a background thread has imported while the task changed
-            return
+def _note_changes(thread: int, finished_switches: int, before: Variables) -> None:
+    _importing.discard(thread)
+    now = posix.environ.copy()
+    if switches[0] == finished_switches:  # or a background thread has imported across two tasks
         for name, _ in before.items() ^ now.items():
             if os.fsdecode(name) not in NODE_VARIABLES:
                 _changes[name, before.get(name)] = now.get(name)

@@ -125,7 +125,7 @@ class _Recorder:
                 if spec.has_location and package not in sys.stdlib_module_names:
                     self._record(name, _file_of(spec))
                     if package != "dsm_native":
-                        watch_import(spec)
+                        watch_import(name)
                 return spec
         return None
 
