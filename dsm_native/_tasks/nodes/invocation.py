@@ -32,11 +32,6 @@ _INCIDENTAL = frozenset(
 )
 
 
-def is_program_variable(name: str | bytes) -> bool:
-    """Return False for a variable that differs between two starts of the same program."""
-    return os.fsencode(name) not in _INCIDENTAL
-
-
 class Invocation(NamedTuple):
     """The inputs of a program. `describe_invocation` creates it."""
 
@@ -77,6 +72,21 @@ def identify_program() -> str:
     if ray is not None and (raylet := os.environ.get("RAY_RAYLET_PID")):  # it executes its workers
         return f"{raylet}:{ray.get_runtime_context().get_job_id()}"
     return "{}:{}".format(*find_main_process())
+
+
+def find_worker_start() -> float:
+    """Return when this worker of a server has started, in seconds since boot, or 0 in no worker.
+
+    A fork by `multiprocessing` has the modules of its parent, and therefore counts as that.
+    """
+    package = upstream.find_imported("multiprocessing.process")
+    parent, pid = package and package.parent_process(), os.getpid()
+    with contextlib.suppress(OSError):
+        if parent and Stat(pid).flags & _PF_FORKNOEXEC:
+            pid = parent.pid
+        if pid != find_main_process()[0]:
+            return Stat(pid).start_time / os.sysconf("SC_CLK_TCK")
+    return 0.0
 
 
 def find_main_process() -> tuple[int, int]:

@@ -20,7 +20,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._store import attached
 from dsm_native._tasks.nodes import output
-from dsm_native._tasks.nodes.invocation import identify_program
+from dsm_native._tasks.nodes.invocation import find_worker_start, identify_program
 from dsm_native._tasks.nodes.launch import (
     PACKAGE_PARENT,
     command,
@@ -42,6 +42,7 @@ class Submitter(NamedTuple):
     is_bundled: bool = False  # see `lacks_interpreter`
     reloads: tuple[tuple[str, int], ...] = ()  # see `Imports`
     program: str = ""  # see `identify_program`; the launches of earlier releases lack it
+    worker_start: float = 0.0  # see `find_worker_start`
 
 
 submitter: Submitter | None = None  # on a node, the one being served
@@ -66,9 +67,8 @@ def describe_submitter() -> Submitter:
     """Describe this process as it is now."""
     launch = pickle.dumps((command(), make_absolute(""), dict(os.environ)), 5)
     token = f"{os.getpid()}:{time.monotonic_ns()}:{output.describe_streams()}"
-    return Submitter(
-        token, find_installation(), launch, lacks_interpreter(), (), identify_program()
-    )
+    identity = identify_program(), find_worker_start()
+    return Submitter(token, find_installation(), launch, lacks_interpreter(), (), *identity)
 
 
 def _find_submitter() -> Submitter:

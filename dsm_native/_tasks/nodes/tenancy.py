@@ -3,6 +3,8 @@
 A program's own modules may store anything of its invocation (invocation.py). A process that has
 imported one therefore serves only programs with that invocation. Such a program may then change its
 own, after which the process serves no other. Any other program needs a restart (releases.py).
+A server's worker that has started later than the first one is compared like another program,
+because a reload may have given it new settings. Older workers never restart the process.
 
 A restart is slow, so a program has the process for a *turn* while it keeps it busy. The process
 also shows its program to all senders, which then prefer other nodes (scheduling/placement.py).
@@ -26,6 +28,7 @@ from dsm_native._tasks.nodes.surroundings import Surroundings
 TURN_MIN_S, TURN_MAX_S = 2.0, 30.0
 TURN_PER_LOAD = 4  # times the task that has imported the modules, which may also load a model
 QUIET_S = 0.25  # without a finished task, a turn ends early
+TOGETHER_S = 0.5  # workers that start within this time have the same settings
 PROGRAMS_MAX = 1024  # a forgotten program is only compared again
 _DEVICES = b"CUDA_VISIBLE_DEVICES"
 
@@ -44,7 +47,8 @@ class Tenancy:
         self._modules: dict[str, None] = {}  # the programs' own
         self._first: Surroundings | None = None  # has the invocation that the modules have seen
         self._latest: Surroundings | None = None
-        self._programs: set[str] = set()  # they have had that invocation
+        self._programs: dict[str, float] = {}  # they have had it; the start of their first worker
+        self._workers: set[tuple[str, float]] = set()  # the program and start of all served ones
         self._changer = ""  # the one among them that has had another since
         self._is_dedicated = False  # whether the process was started for that invocation
         self._checksum = 0  # of that invocation, once it was shown
@@ -85,7 +89,10 @@ class Tenancy:
     def _describe_conflict(self, other: Surroundings) -> str:
         if self._changer not in ("", other.program):
             return "changing variables, directories or arguments"
-        return "" if other.program in self._programs else self._compare(other)
+        start, first = other.environment.submitter.worker_start, self._programs.get(other.program)
+        is_together = first is not None and (not first or start <= first + TOGETHER_S)
+        is_known = is_together or (other.program, start) in self._workers
+        return "" if is_known else self._compare(other)
 
     def find_mismatch(self, other: Surroundings) -> str:
         """Describe why this process cannot serve a task's program, or return ""."""
@@ -117,14 +124,17 @@ class Tenancy:
             else:
                 if other.program not in self._programs:
                     self._is_dedicated, self._turn_ends = False, 0.0
-                self._first, self._programs, self._changer = other, set(), ""
+                self._first, self._changer = other, ""
+                self._programs, self._workers = {}, set()
                 self._checksum = 0
         if is_reserved:
             self._is_dedicated = True
             self._start_loading()
-        if len(self._programs) >= PROGRAMS_MAX:
-            self._programs.clear()
-        self._programs.add(other.program)
+        if len(self._workers) >= PROGRAMS_MAX:
+            self._programs, self._workers = {}, set()
+        start = other.environment.submitter.worker_start
+        self._programs.setdefault(other.program, start)
+        self._workers.add((other.program, start))
         self._latest = other
         if self._is_dedicated or self._find_module():
             self._show_label()

@@ -37,7 +37,7 @@ from dsm_native._tasks.shipping.script import Script, served
 
 PROGRAMS = OWN_REGIONS + "detached programs"  # a program's digest -> the pickled tuple of a Program
 COMMAND = "command:"  # in PROGRAMS, before a digest -> the checksum of the submitter's arguments
-_CALLER = b"=caller"  # among a call's variables: the main process and arguments of its submitter
+_CALLER = b"=caller"  # among a call's variables: the identity and arguments of its submitter
 # The standard library and installed packages, of any interpreter.
 _INSTALLED = re.compile(r"/(site|dist)-packages(/|$)|/lib\w*/python3[.\d]+t?(\.zip$|/|$)")
 
@@ -82,7 +82,8 @@ def encode_variables(
     digest: str, variables: Variables, environment: NodeEnvironment
 ) -> tuple[str, bytes]:
     """Return the key and the value in LAUNCHES for the variables of a program's call."""
-    caller = marshal.dumps((environment.submitter.program, environment.arguments), 2)
+    submitter = environment.submitter
+    caller = marshal.dumps((submitter.program, submitter.worker_start, environment.arguments), 2)
     # Later formats depend on reference counts.
     data = marshal.dumps({**variables, _CALLER: caller}, 2)
     return f"{digest}:{hashlib.blake2b(data, digest_size=16).hexdigest()}", data
@@ -98,8 +99,8 @@ def take_caller(variables: Variables, launch: NodeEnvironment) -> NodeEnvironmen
     """Remove the entry of a call's submitter from its variables, and apply it to the launch's."""
     if _CALLER not in variables:
         return launch
-    program, arguments = marshal.loads(variables.pop(_CALLER))
-    submitter = launch.submitter._replace(program=program)
+    program, worker_start, arguments = marshal.loads(variables.pop(_CALLER))
+    submitter = launch.submitter._replace(program=program, worker_start=worker_start)
     return launch._replace(arguments=arguments, submitter=submitter)
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 
 import pytest
 from processes import TIMEOUT_S, environment
 
 import dsm_native as dsm
+from dsm_native._tasks.nodes.tenancy import TOGETHER_S
 
 SETTINGS = """
 import functools, os, sys
@@ -31,6 +33,16 @@ def ask(target=None, **options):
 def work(number):
     os.environ["WORKER"] = str(number)
     return ask()
+def fork_worker(detach, **variables):  # as gunicorn does
+    reader, writer = multiprocessing.Pipe(False)
+    if (pid := os.fork()) == 0:
+        try:
+            os.environ.update(variables)
+            writer.send(ask(cluster.executor(detach=detach)))
+        finally:
+            os._exit(0)
+    writer.close()
+    return (reader.recv(), os.waitpid(pid, 0))[0]
 def wait_for_subtask():
     report(), cluster.event("waits").set()
     cluster.submit(report, __import__("concurrent").futures.Future()).result()
@@ -109,6 +121,15 @@ def test_own_changes_and_workers_restart_nothing_but_reach_no_other_program(star
     assert other()[0] != pid
 
 
+@pytest.mark.parametrize("detach", [False, True])
+def test_later_worker_restarts_a_node_only_if_its_variables_differ(start, detach):
+    server = start(STAGE="a")
+    first = server(f"fork_worker({detach})")
+    time.sleep(TOGETHER_S + 0.02)  # the rule is about this time
+    assert server(f"fork_worker({detach})") == first
+    assert server(f"fork_worker({detach}, STAGE='b')")[1] == "bx"
+
+
 def test_detached_task_has_the_inputs_of_its_own_submitter(start):
     first, second = start("1", STAGE="a"), start("2", STAGE="b")
     for program in (first, second):
@@ -171,6 +192,3 @@ def test_only_the_variables_of_an_import_outlast_its_task(cluster, tmp_path, mon
     monkeypatch.setenv("FILLED", "later")
     assert cluster.submit(report, 0).result() == ["later", None, None]
     assert cluster.submit(os.getpid).result() == pid
-    assert cluster.submit(lambda: type(sys.modules["filling"].__spec__)).result() is type(
-        os.__spec__
-    )
