@@ -19,11 +19,12 @@ from dsm_native._native.forks import call_in_child
 
 STALL_S = 10.0
 POLL_S = 0.0002
+REGISTRATIONS_MAX = 16  # Python cannot remove a fork handler
 
 # The time of each thread's announcement.
 _handling: dict[int | None, float] = {}
 _forking: dict[int | None, float] = {}
-_module_count = 0
+_module_counts = [0]  # followed by the number of modules at each registration
 
 
 def _has_others(times: dict[int | None, float]) -> bool:
@@ -40,7 +41,7 @@ def is_stalled(thread: int | None) -> bool:
 @contextlib.contextmanager
 def running_handlers() -> Iterator[None]:
     """Wait for the forks that have started, and have later ones wait for the block."""
-    if _module_count < len(sys.modules):
+    if _module_counts[-1] < len(sys.modules) and len(_module_counts) <= REGISTRATIONS_MAX:
         _register()
     own = threading.get_ident()
     try:
@@ -55,11 +56,13 @@ def running_handlers() -> Iterator[None]:
 
 
 def _register() -> None:
-    """The newest fork handler runs first. Others take locks that a log handler may need."""
-    global _module_count
+    """The newest fork handler runs first. Others take locks that a log handler may need.
+
+    Behind such a newer one, a fork waits for `STALL_S` at worst.
+    """
     with threads.importing:
         import logging  # noqa: F401 - it has such a fork handler
-    _module_count = len(sys.modules)
+    _module_counts.append(len(sys.modules))
     os.register_at_fork(before=_pause, after_in_parent=_resume)
 
 

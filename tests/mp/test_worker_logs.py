@@ -352,6 +352,17 @@ def test_fork_by_the_program_inherits_no_lock_of_a_running_handler(run_script, e
     assert run_script(source, "fork", event) == ["0"]
 
 
+def test_imports_between_records_add_a_bounded_number_of_fork_handlers(monkeypatch):
+    added = []
+    monkeypatch.setattr(log_forks, "_module_counts", [0])
+    monkeypatch.setattr(os, "register_at_fork", lambda **handlers: added.append(handlers))
+    for number in range(3 * log_forks.REGISTRATIONS_MAX):
+        monkeypatch.setitem(sys.modules, f"late_{number}", sys)
+        with log_forks.running_handlers():
+            pass
+    assert len(added) == log_forks.REGISTRATIONS_MAX
+
+
 def test_fork_proceeds_although_a_handler_waits_for_its_thread(handler, monkeypatch):
     monkeypatch.setattr(log_forks, "STALL_S", 0.05)
     fork = mp.get_context("fork")
