@@ -6,9 +6,11 @@ import gc
 import logging
 import multiprocessing
 import os
+import re
 import resource
 import shutil
 import signal
+import subprocess
 import time
 from collections.abc import Iterator
 
@@ -101,6 +103,26 @@ def find_shortage(shm_mib: int = 0, files: int = 0) -> str | None:
 def _nothing_left_behind() -> Iterator[None]:
     yield
     await_removal(PREFIX)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_notice_of_slow_exits() -> Iterator[None]:
+    """Remove that line from collected output, because load can slow any script's exit.
+
+    A test of the notice reads the pipe itself.
+    """
+    communicate, notice = subprocess.Popen.communicate, r"dsm_native: the exit waits for .*\n"
+
+    def remove(output):
+        pattern = notice.encode() if isinstance(output, bytes) else notice
+        return output and re.sub(pattern, output[:0], output)
+
+    def communicate_without_notice(*args, **kwargs):
+        return tuple(map(remove, communicate(*args, **kwargs)))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess.Popen, "communicate", communicate_without_notice)
+        yield
 
 
 @pytest.fixture(autouse=True)

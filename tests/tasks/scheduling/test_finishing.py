@@ -108,8 +108,7 @@ threading.Thread(target=asyncio.run, args=(serve(),)).start()
 )
 def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
     done = run(PROGRAM + ending, name, str(tmp_path))
-    errors = [line for line in done.stderr.splitlines() if "the exit waits for" not in line]
-    assert (done.returncode, errors, len(os.listdir(tmp_path))) == (0, [], 5)
+    assert (done.returncode, done.stderr, len(os.listdir(tmp_path))) == (0, "", 5)
 
 
 @pytest.mark.parametrize(
