@@ -45,6 +45,7 @@ _FIELD_SETTINGS += "validation_alias", "serialization_alias", "exclude", "annota
 # These hold the program's data, so a live item does not make them live.
 _HOLDERS = {"dict", "list", "tuple", "deque", "Mapping", "partial", "Namespace", "SimpleNamespace"}
 _HOLDERS.add("State")  # of Starlette
+_SMALL_TABLE_KEYS = 1000  # these are read without importing numpy
 
 _tokens: dict[int, tuple[Any, bytes]] = {}  # by identity: an unreadable object, and random bytes
 
@@ -72,7 +73,13 @@ def _read_field(field: Any) -> Any:
 
 
 def _read_table(table: Any) -> Any:
-    return frozenset(zip(*(it.tolist() for it in table.to_numpy()), strict=True))
+    """The order of the entries differs for each table."""
+    if len(table) <= _SMALL_TABLE_KEYS:
+        return table._types, table.most_common()
+    keys, values = table.to_numpy()
+    if keys.dtype.hasobject:
+        return frozenset(zip(keys.tolist(), values.tolist(), strict=True))
+    return keys[order := keys.argsort()], values[order]
 
 
 # By package and name, the classes whose pickle is missing, or depends on more than their value.
@@ -104,6 +111,7 @@ _READERS: dict[tuple[str, str], Callable[[Any], Any]] = {
     ("pickle", "PickleBuffer"): lambda it: _read_bytes("read_buffer", it.raw()),
     ("pydantic", "FieldInfo"): _read_field,
     ("pydantic", "TypeAdapter"): attrgetter("_type", "_config"),
+    ("random", "SystemRandom"): type,
     ("struct", "Struct"): attrgetter("format"),
     ("torch", "Tensor"): functools.partial(_read_bytes, "read_tensor"),
     ("typing", "ForwardRef"): attrgetter("__forward_arg__"),

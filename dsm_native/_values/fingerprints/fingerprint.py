@@ -106,7 +106,7 @@ class Fingerprint:
         self._classes: list[type] = []
         self._names: set[str] = set()  # that the functions use
         self._generators: dict[int, tuple[str, Any]] = {}  # the global ones, with their labels
-        self._has_seed = False  # whether the code seeds those itself
+        self._seeded: set[str] = set()  # the packages whose generator the code seeds itself
         for root in roots:
             self._add_paths("an argument of the function", "", root, _WHOLE)
         done = 0
@@ -120,6 +120,7 @@ class Fingerprint:
             if done == len(self._visits):
                 self._add_extras()
         self._visits.clear()
+        self._paths.watch_attributes(self._names)
 
     def _refer(self, visit: Callable[..., None], *objects: Any, label: Any = ()) -> int:
         """Return the number of a visit, which takes place later and only once."""
@@ -155,7 +156,9 @@ class Fingerprint:
 
     def _add_found(self, noun: str, name: str, found: Found) -> None:
         label, value = f"{noun} `{name}`" if name else noun, found.value
-        self._has_seed |= callable(value) and name.endswith("random.seed")
+        for module in "random", "numpy.random":
+            if value is read_attributes(sys.modules.get(module)).get("seed", object()):
+                self._seeded.add(module.partition(".")[0])
         if found.is_of_library and is_definition(value):  # the code has its name
             return
         if type(value) in (MethodType, BuiltinFunctionType) and is_global_generator(value.__self__):
@@ -185,8 +188,9 @@ class Fingerprint:
             own: Iterable[type] = filter(self._program.is_own_class, type.__subclasses__(kind))
             for subclass in sorted(own, key=lambda it: it.__qualname__):
                 self._refer(self._visit_definition, subclass)
-        for label, generator in () if self._has_seed else self._generators.values():
-            self.labeled.append((label, self._describe(generator)))
+        for label, generator in self._generators.values():
+            if name_in_package(type(generator))[0] not in self._seeded:
+                self.labeled.append((label, self._describe(generator)))
         self._generators.clear()
 
     def _visit_attribute(self, function: FunctionType, attributes: Any, name: str) -> None:

@@ -46,6 +46,7 @@ _READS = {ANY_KEY, SCAN, "get", "items", "keys", "values"}
 _FROZEN_DICT = getattr(builtins, "frozendict", FrozenDict)  # of Python 3.15
 _COMPILED_FUNCTIONS = "ufunc", "_ArrayFunctionDispatcher", "cython_function_or_method"
 _SORTED_KEYS_MAX = 100_000
+_WATCHED_OBJECTS_MAX = 32  # each hit checks them, and a linked structure may have millions
 _STOP: Any = object()
 
 
@@ -100,6 +101,22 @@ class Paths:
             if steps not in writes:  # as for a counter that processes share
                 found.methods += self._list_properties(value, rest)
         return [*ends.items()]
+
+    def watch_attributes(self, names: set[str]) -> None:
+        """Add slots for the named attributes of objects that count in full, as in `price(args)`."""
+        watch, seen = self._watch, set[int]()
+        pending = [it.value for it in watch.parts.values() if it.earlier.digest is not None]
+        for value in pending:  # which grows meanwhile
+            is_record = type(value).__name__ in ("Namespace", "SimpleNamespace")
+            if id(value) in seen or not (is_record or self._program.is_own_class(type(value))):
+                continue
+            if len(seen) == _WATCHED_OBJECTS_MAX:
+                return
+            seen.add(id(value))
+            for name, it in (attributes := read_attributes(value)).copy().items():
+                # A new fingerprint would follow each assignment of an object by the code itself.
+                if name in names and (name not in watch.assigned or type(it) in LITERALS):
+                    pending.append(watch.read(value, attributes, name))
 
     def _descend(self, value: Any, steps: Path) -> tuple[int, Any, bool]:
         is_of_library = False

@@ -52,6 +52,16 @@ def test_hit_notices_an_assigned_part(start, setup, place, monkeypatch):
     assert ([shop.vat(), shop.vat()], len(shop.runs)) == ([7, 7], 2)
 
 
+@pytest.mark.parametrize("place", ["it.vat", "it.tax.vat"])
+@pytest.mark.parametrize("kind", ["argparse.Namespace", "type('C', (), {})"])
+def test_hit_notices_an_attribute_of_an_object_that_is_passed_on(start, kind, place):
+    source = f"it = {kind}()\nit.tax = {kind}()\n{place} = 19\ndef read(it): return {place}\n"
+    shop = start(f"{source}@memoize\ndef vat(): runs.append(1); return read(it)")
+    assert [shop.vat(), shop.vat()] == [19, 19]
+    exec(f"{place} = 7", vars(shop))
+    assert ([shop.vat(), shop.vat()], len(shop.runs)) == ([7, 7], 2)
+
+
 @pytest.mark.parametrize("kind", ["def", "async def"])
 @pytest.mark.parametrize("argument", [int, float, lambda it: [it]])
 def test_miss_after_a_change_in_place_stores_nothing_under_the_old_data(start, kind, argument):

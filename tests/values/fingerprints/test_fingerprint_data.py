@@ -59,6 +59,8 @@ def hash_it(source):
         ("mmap", "it = mmap.mmap(-1, 9)\nit[0] = #"),
         ("os", "it = (n for n in [#])"),
         ("os", "it = [*range(200_000)]\nit[77] = -#"),
+        ("numpy", "it = dsm.HashTable(int)\nit.add(range(2000), #)"),
+        ("numpy", "it = dsm.HashTable(str)\nit.add(map(str, range(2000)), #)"),
         ("numpy", "it = numpy.random.default_rng(#)"),
         ("numpy", "numpy.random.seed(#)\nit = lambda: numpy.random.rand()"),
         ("random", "random.seed(#)\nit = lambda: random.choice('ab')"),
@@ -146,6 +148,27 @@ def test_django_setting_that_a_helper_gets_as_a_string_counts():
 )
 def test_live_object_or_overwritten_seed_does_not_count(source):
     assert hash_it(source.replace("#", "1")) == hash_it(source.replace("#", "2"))
+
+
+@pytest.mark.parametrize(
+    ("body", "is_shared"),
+    [
+        ("time.sleep(n + random.random())", True),
+        ("wait = min(9, n * random.uniform(1, 2)); print(wait); time.sleep(wait)", True),
+        ("n *= 1 + random.random(); time.sleep(n)", True),
+        ("return random.SystemRandom().random(), secrets.choice('ab')", True),
+        ("time.sleep(random.random()); return random.random()", False),
+        ("wait = random.random(); time.sleep(wait); return wait", False),
+        ("wait = kept = random.random(); time.sleep(wait); return kept", False),
+        ("wait = random.random(); time.sleep(wait); return lambda: wait", False),
+        ("return random.random(), time.sleep(n)", False),
+        ("numpy.random.seed(0); return random.random()", False),
+    ],
+)
+def test_global_generator_counts_unless_it_only_gives_jitter(body, is_shared):
+    source = f"import numpy, random, secrets, time\nrandom.seed(#)\ndef it(n): {body}"
+    first, same, other = (hash_it(source.replace("#", it)) for it in "112")
+    assert (first == same, first == other) == (True, is_shared)
 
 
 def test_named_property_of_a_live_object_counts():
