@@ -58,7 +58,7 @@ def convert_number(item: Any, kind: str, is_key: bool) -> int | float:
         if getattr(getattr(item, "dtype", None), "kind", "") in ("m", "M", "c"):
             raise TypeError
         plain = item.item() if getattr(item, "ndim", None) == 0 else item
-        if isinstance(plain, _STRINGS) or getattr(plain, "ndim", 0) or getattr(item, "mask", False):
+        if hasattr(plain, "__len__") or getattr(item, "mask", False):
             raise TypeError
         if hasattr(plain, "__index__") and not hasattr(plain, "dtype"):
             plain = operator.index(plain)
