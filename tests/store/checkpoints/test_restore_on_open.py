@@ -52,6 +52,7 @@ def test_each_start_continues_with_all_kinds_of_data(start, path, caplog):
             grid = np.asarray(cluster.array("grid", 4))
             grid += 1
             assert list(grid) == [count] * 4
+            del grid  # it would keep the cluster alive
             assert cluster.default.add("starts") == cluster.cache("pages").add("hits") == count
             assert cluster.region("near", consistency="causal").add("hits") == count
     assert not caplog.records
