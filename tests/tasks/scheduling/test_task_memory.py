@@ -347,7 +347,7 @@ def work(array, flag):
 
 cluster = dsm.attach(sys.argv[1])
 asked = [cluster.submit(work, np.full(125_000, 1.0 * number), sys.argv[2]) for number in range(9)]
-while not any(future.running() for future in asked):
+while sum(future.running() for future in asked) < 3:  # nodes of another program join later
     time.sleep(0.01)
 if sys.argv[3] == "closes":
     cluster._close(waits=False)
