@@ -8,7 +8,7 @@ import pytest
 
 from dsm_native._base import threads
 from dsm_native._tasks.nodes import launch
-from dsm_native._tasks.residents import actor_updates
+from dsm_native._tasks.nodes.invocation import find_main_process
 
 
 def run_closure(shared):
@@ -19,7 +19,7 @@ def run_closure(shared):
 CALLS = {
     "gevent.monkey": lambda _: threads.green(),
     "multiprocessing.managers": run_closure,
-    "multiprocessing.process": lambda _: actor_updates._find_main_process(),
+    "multiprocessing.process": lambda _: find_main_process(),
     "multiprocessing.spawn": lambda _: launch.command(),
 }
 
