@@ -13,7 +13,7 @@ from benches.harness.programs import Program, Row, declare_targets, measure_prog
 from benches.harness.rounds import Findings
 
 TIME_LIMIT_S = 400
-ROUNDS, QUICK_SCALE = 5, 0.01
+ROUNDS, QUICK_SCALE = 3, 0.01
 FILES, PAIRS, WORDS = 16, 4_000_000, 50_000
 SCRIPT = Path(__file__).with_name("_programs.py")
 # The label, the peers with the fastest first, the bounds of the time and that of the memory.
