@@ -293,7 +293,7 @@ def test_transact_gives_up(region):
         region.transact(never, retries=3)
     attempts, *advice = caught.value.__notes__
     assert attempts == "attempts made: 4"
-    assert ("region.snapshot()" in "".join(advice)) == (type(region) is dsm.Region)
+    assert ("region.snapshot()" in "".join(advice)) != isinstance(region, dsm.EtcdRegion)
     assert region["n"] == 40
     start = time.monotonic()
     with pytest.raises(dsm.TransactionAbortedError):
