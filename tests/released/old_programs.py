@@ -19,13 +19,12 @@ import pytest
 from dask_hosts import remove_dask_noise
 from etcd_members import ETCD, etcd
 from processes import ROOT, await_removal, environment
+from test_documents import DEATH_REPORT, PROGRESS_BAR
 from upgrade_steps import STEPS
 
 RELEASE = history.find_last_release()
 PROOFS_FILE = "tests/test_examples.py"
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
-KILLING = "README.md", *(f"examples/{it}.py" for it in ("one_copy", "first_screen", "bank", "heat"))
-LOGGED = dict.fromkeys(KILLING, r"(.*SIGKILL.*\n)*")  # each retry after a killed worker
 
 
 def read_upgraded(path):
@@ -95,7 +94,8 @@ def run_python(folder, *arguments):
         env=environment(PYTEST_ADDOPTS="-p no:dsm_native -p dsm_native_pytest"),
     )  # fmt: skip
     assert result.returncode == 0, (arguments, result.stdout, result.stderr)
-    result.stderr = remove_dask_noise(result.stderr)
+    logged = PROGRESS_BAR.sub("", remove_dask_noise(result.stderr))
+    result.stderr = DEATH_REPORT.sub("", logged).strip()
     return result
 
 
@@ -109,7 +109,7 @@ def test_released_example_prints_its_results(path, source, proofs, tmp_path):
     for other in {label for label, _, _ in STEPS if label.startswith("examples/")}:
         (tmp_path / other).write_text(read_upgraded(other))
     result = run_python(tmp_path, tmp_path / path)
-    assert re.fullmatch(LOGGED.get(path, ""), result.stderr), result.stderr
+    assert result.stderr == ""
     for proof in proofs:
         assert any(re.fullmatch(proof, line) for line in result.stdout.splitlines()), result.stdout
 
@@ -124,7 +124,7 @@ def test_released_page_prints_what_it_says(path, programs, output, name, tmp_pat
                 source = source.replace(ETCD_ADDRESS, members.address).replace("/shop", f"/{name}")
             (tmp_path / "program.py").write_text(source.replace('"shop"', f'"{name}"'))
             result = run_python(tmp_path, "program.py")
-        assert re.fullmatch(LOGGED.get(path, ""), result.stderr), result.stderr
+        assert result.stderr == ""
         printed += result.stdout
     assert printed == output
     await_removal(name)

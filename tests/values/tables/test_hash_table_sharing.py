@@ -173,14 +173,14 @@ def test_table_that_cannot_grow_raises_and_stays_usable(limit):
 import resource, psutil, numpy as np, dsm_native as dsm
 table, keys = dsm.HashTable(int), np.arange(50_000)
 used = psutil.Process().memory_info().vms * ("{limit}" == "RLIMIT_AS")
-resource.setrlimit(resource.{limit}, (used + (24 << 20), -1))
+resource.setrlimit(resource.{limit}, (used + (24 << 20), resource.RLIM_INFINITY))
 for number in range(1000):
     try:
         table.add(keys + number * len(keys), once=number)
     except dsm.StoreFullError:
         break
 assert 5 < number < 100, number
-resource.setrlimit(resource.RLIMIT_AS, (-1, -1))
+resource.setrlimit(resource.RLIMIT_AS, (resource.RLIM_INFINITY,) * 2)
 table.add(keys)
 assert (table.get(keys) == 2).all()
 for old in range(number):
