@@ -161,6 +161,26 @@ static bool take_block(const dsm_ht *table, uint64_t bytes, uint64_t backed, uin
   return true;
 }
 
+/* Halves the smallest free block that is larger than `bytes`. The halves are never merged again, so
+ * this serves only a file that cannot grow. */
+static dsm_status split_block(dsm_ht *table, uint64_t bytes) {
+  uint64_t *lists = table->shared->pool.free;
+  unsigned order = (unsigned)__builtin_ctzll(bytes) + 1;
+  DSM_TRY(lock_pool(table));
+  while (order < DSM_HT_ORDERS && !lists[order]) order++;
+  if (order < DSM_HT_ORDERS) {
+    uint64_t first = lists[order] - 1, second = first + dsm_ht_block_bytes(first);
+    uint64_t *link = dsm_ht_address(table, first);
+    dsm_ht_change changes[] = {{&lists[order], *link},
+                               {dsm_ht_address(table, second), lists[order - 1]},
+                               {link, second},
+                               {&lists[order - 1], first}};
+    commit(table, changes, 4);
+  }
+  dsm_ht_unlock(&table->shared->pool.lock);
+  return order < DSM_HT_ORDERS ? DSM_OK : DSM_STORE_FULL;
+}
+
 dsm_status dsm_ht_pool_take(dsm_ht *table, uint64_t bytes, uint64_t *owner) {
   for (;;) {
     DSM_TRY(lock_pool(table));
@@ -170,7 +190,8 @@ dsm_status dsm_ht_pool_take(dsm_ht *table, uint64_t bytes, uint64_t *owner) {
         status == DSM_OK && take_block(table, dsm_ht_round_to_block(bytes), backed, owner);
     dsm_ht_unlock(&table->shared->pool.lock);
     if (is_taken || status != DSM_OK) return status;
-    DSM_TRY(grow(table, backed));
+    status = grow(table, backed);
+    DSM_TRY(status == DSM_STORE_FULL ? split_block(table, dsm_ht_round_to_block(bytes)) : status);
   }
 }
 

@@ -186,6 +186,8 @@ assert (table.get(keys) == 2).all()
 for old in range(number):
     table.delete(keys + old * len(keys))
 table.add(keys + number * len(keys), once=number)
+for name in range(2000):  # these need small blocks, and only pages are free
+    table.add([], once=-1 - name)
 assert len(table) == len(keys) and table.most_common(1)[0][1] == 1
 """)
 
