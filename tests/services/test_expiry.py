@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import signal
 from types import SimpleNamespace
@@ -250,6 +251,10 @@ def test_checkpoint_without_data_dir_holds_counters_and_queues(nodeless, tmp_pat
 def open_object(cluster, kind, setting):
     if kind == "semaphore":
         return cluster.semaphore("jobs", 2, bounded=setting)
+    if kind == "actor's arguments":
+        return cluster.actor(collections.Counter, [[setting]], name="jobs")
+    if kind == "actor's class":
+        return cluster.actor(collections.UserList if setting else collections.Counter, name="jobs")
     if kind == "region":
         return cluster.region("jobs", allow_pickle=setting)
     return cluster.array("jobs", 2 + setting)
@@ -278,7 +283,9 @@ def leave_lingering(name, kind="semaphore", **settings):
         return header.read_seconds(handle.descriptor, "ends") + 0.001
 
 
-@pytest.mark.parametrize("kind", ["semaphore", "region", "array"])
+@pytest.mark.parametrize(
+    "kind", ["semaphore", "region", "array", "actor's arguments", "actor's class"]
+)
 def test_refused_starts_do_not_extend_the_linger(name, is_renewed, kind):
     ends = leave_lingering(name, kind)
     for _ in range(3):

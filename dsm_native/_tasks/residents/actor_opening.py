@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
+from dsm_native._base.lifetime.refused_starts import refuse_setting
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerHandle
 from dsm_native._native import steady_time as time
@@ -35,7 +36,7 @@ from dsm_native._tasks.shipping.pickling import (
     tasks_are_submitted,
 )
 from dsm_native._values.arrays.shared_views import refer
-from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.exceptions import ClosedError
 
 _FAILURE_READ_S = 0.1  # for the creator of an actor to read its constructor's exception
 # By key, the id of the actor that this process has opened, and the arguments that it has passed.
@@ -112,9 +113,11 @@ class Opening:
             actor_records.remove(handle, self._key, record.id)
             return None
         if record.title != wanted.title:
-            raise UsageError(
+            raise refuse_setting(
+                handle,
                 f"cannot create actor {self._name!r} from {wanted.title}: an actor of "
-                f"{record.title} has that name; use another name, or call stop_actor first"
+                f"{record.title} has that name",
+                "use another name, or call stop_actor first",
             )
         if not is_other and (record.failure or is_due or is_left):
             return self._replace(record)
@@ -130,7 +133,7 @@ class Opening:
         with contextlib.suppress(Exception):  # the running actor needs nothing of it
             definitions = self._pickled.definitions
         if not (is_first and self._is_user):
-            actor_updates.check_arguments(key, record, launch, self._arguments)
+            actor_updates.check_arguments(handle, key, record, launch, self._arguments)
         elif change := actor_updates.find_change(
             handle, key, record, launch, definitions, self._arguments
         ):

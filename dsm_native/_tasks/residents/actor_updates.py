@@ -20,6 +20,7 @@ import sys
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from dsm_native._base.lifetime.refused_starts import refuse_setting
 from dsm_native._base.lifetime.unit import is_worker
 from dsm_native._base.log import warn
 from dsm_native._native.cluster.handle import Handle
@@ -34,7 +35,7 @@ from dsm_native._tasks.residents import actor_code
 from dsm_native._tasks.residents.actor_records import IDENTITY, NAMED, is_endless
 from dsm_native._tasks.residents.registry import LAUNCHES, PROGRESS, Launch, Resident, Settings
 from dsm_native._tasks.residents.storage import swap
-from dsm_native.exceptions import CodeMismatchError, DSMError, UsageError
+from dsm_native.exceptions import CodeMismatchError, DSMError
 
 # A service and a shell differ in these, although both may run the same application.
 _LOGIN_VARIABLES = {
@@ -127,13 +128,17 @@ def _describe_arguments(record: Resident, launch: Launch, arguments: Arguments) 
     return ", ".join(f"{name}={value}" for name, value in running.items() if value != passed[name])
 
 
-def check_arguments(key: str, record: Resident, launch: Launch, arguments: Arguments) -> None:
+def check_arguments(
+    handle: Handle, key: str, record: Resident, launch: Launch, arguments: Arguments
+) -> None:
     """Raise UsageError unless an actor was created with the caller's arguments."""
     if difference := _describe_arguments(record, launch, arguments):
         name = key.removeprefix(NAMED)
-        raise UsageError(
-            f"cannot create actor {name!r}: it is running with {difference}; use another name, "
-            f"call stop_actor({name!r}) to replace it, or pass only name= to use it as it is"
+        raise refuse_setting(
+            handle,
+            f"cannot create actor {name!r}: it is running with {difference}",
+            f"use another name, call stop_actor({name!r}) to replace it, or pass only name= to use "
+            "it as it is",
         )
 
 
@@ -207,7 +212,7 @@ def find_change(
     code = definitions and actor_code.find_changed_definition(launch.definitions, definitions)
     code = code or actor_code.find_changed_module(launch.modules or {})
     if record.restarts != arguments.restarts or not (code or record.restarts):
-        check_arguments(key, record, launch, arguments)
+        check_arguments(handle, key, record, launch, arguments)
         return ""
     change = (
         f"another version of {code}" if code else _describe_arguments(record, launch, arguments)
