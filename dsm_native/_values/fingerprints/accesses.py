@@ -152,7 +152,7 @@ class Accesses:
                 is_reachable = not name.startswith(_ENDS) or "_IF_" in name
             elif name in _LOADS and _count_effect(operation, number) > _LOADS[name]:
                 self._stack.insert(-1, None)  # the second place of a callable
-            if operation in _JUMPS or name.startswith(("POP_", "STORE_")):
+            if operation in _JUMPS or name.startswith(("POP_", "STORE_", *_ENDS)):
                 self._start = len(self._uses) - name.endswith("_LOAD_FAST")
             if operation in _JUMPS:
                 following = next(it for it in range(at + 2, len(data), 2) if data[it])

@@ -162,6 +162,7 @@ def test_live_object_or_overwritten_seed_does_not_count(source):
         ("wait = kept = random.random(); time.sleep(wait); return kept", False),
         ("wait = random.random(); time.sleep(wait); return lambda: wait", False),
         ("return random.random(), time.sleep(n)", False),
+        ("\n if n: return random.random()\n wait = 2**n\n time.sleep(wait)", False),
         ("numpy.random.seed(0); return random.random()", False),
     ],
 )
