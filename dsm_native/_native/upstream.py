@@ -10,7 +10,8 @@ These patches need no private name: `os._exit`, the pickler and resource tracker
 Other files have these patches and settings, and docs/limits.md gives the consequences of all:
 
     _cluster/sigterm.py                `_signal.signal` and `_signal.getsignal`
-    _values/arrays/copying_pools.py    Dask's "func_dumps", and joblib's backend "multiprocessing"
+    _values/arrays/copying_pools.py    Dask's "func_dumps", joblib's backend "multiprocessing", and
+                                       the handlers of arrays in dill and `dask.distributed`
     _values/arrays/other_picklers.py   loky's pickler, cloudpickle's dispatch table, and the
                                        `copyreg` entry of `AuthenticationString`
     _values/arrays/sent_copies.py      the reducers of `ForkingPickler` for arrays and tensors

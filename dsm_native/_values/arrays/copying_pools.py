@@ -1,7 +1,9 @@
-"""Makes the copies read-only that Dask's "processes" and joblib's "multiprocessing" send.
+"""Makes the copies read-only that the pools of Dask, joblib and `multiprocess` send.
 
-Both pools have their own picklers, and a public setting that replaces them. The settings exist only
+Each has its own pickler, and a public setting that replaces or extends it. The settings exist only
 once the library is imported, and a program's own choice stays. Any thread may call these functions.
+
+`dask.distributed` has such a setting only for scattered data. Its calls use the standard `pickle`.
 """
 
 from __future__ import annotations
@@ -34,6 +36,11 @@ def protect_copies() -> None:
     backend: Any = backends.get("multiprocessing")
     if getattr(backend, "__module__", "").startswith("joblib."):
         joblib.register_parallel_backend("multiprocessing", _extend_backend(backend))
+    distributed = upstream.find_imported("distributed")
+    if hasattr(distributed, "get_worker") and not _is_in_task(distributed):
+        _extend_scatter()
+    if reduction := upstream.find_imported("multiprocess.reduction"):
+        _extend_dill(reduction.ForkingPickler)
 
 
 # ---- Dask ----------------------------------------------------------------------------------------
@@ -80,6 +87,30 @@ def _create_pickler_class() -> Any:
     return Pickler
 
 
+def _is_in_task(distributed: Any) -> bool:
+    """The serializer of scattered data also sends a task's result, which is an ordinary copy."""
+    try:
+        distributed.get_worker()
+    except ValueError:
+        return False
+    return True
+
+
+@cache
+def _extend_scatter() -> None:
+    from distributed.protocol import dask_serialize
+
+    def serialize(array: Any, context: Any = None) -> Any:
+        if is_writable_view(array):
+            array = array.view() if array.flags.forc else array.copy()  # Dask's copy is writable
+            array.flags.writeable = False
+        return own(array, context)
+
+    own = dask_serialize.dispatch(plain := sys.modules["numpy"].ndarray)
+    if getattr(own, "__module__", "").startswith("distributed."):
+        dask_serialize.register(plain, serialize)
+
+
 # ---- joblib --------------------------------------------------------------------------------------
 
 
@@ -113,3 +144,25 @@ def _load_read_only(load: Callable[..., Any], arguments: tuple[Any, ...]) -> Any
     array = load(*arguments)
     array.flags.writeable = False
     return array
+
+
+# ---- multiprocess, which has the pools of pathos -------------------------------------------------
+
+
+@cache
+def _extend_dill(sender: type) -> None:
+    """dill's handler of arrays precedes the reducers of `sender`. Other pickles stay unchanged."""
+
+    def save(pickler: Any, array: Any) -> None:
+        if isinstance(pickler, sender) and is_writable_view(array):
+            pickler.save_reduce(*reduce_read_only_copy(array), obj=array)
+        else:
+            own(pickler, array)
+
+    dill, numpy = upstream.find_imported("dill"), sys.modules["numpy"]
+    if dill is None:
+        return
+    dill.dumps(numpy.empty(0))  # it registers that handler at the first array
+    own = dill.Pickler.dispatch.get(numpy.ndarray)
+    if getattr(own, "__module__", "").startswith("dill."):
+        dill.register(numpy.ndarray)(save)

@@ -30,12 +30,15 @@ _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
 _states: dict[bool, object] = {}  # at the latest registration; a new class changes the state
 
 
-def register_reducers(has_writable_arrays: bool) -> None:
-    """Register the reducers for the imported classes. A program's own reducer stays."""
+def register_reducers(has_writable_arrays: bool) -> bool:
+    """Register the reducers for the imported classes. A program's own reducer stays.
+
+    Return False if no module or class is new since the previous call.
+    """
     numpy = upstream.find_imported("numpy") if has_writable_arrays else None
     state = len(sys.modules), numpy and len(numpy.ndarray.__subclasses__())
     if state == _states.get(has_writable_arrays):
-        return
+        return False
     import multiprocessing.reduction  # noqa: F401 - it has the table
 
     if numpy:
@@ -45,6 +48,7 @@ def register_reducers(has_writable_arrays: bool) -> None:
         table.setdefault(kind, reduce_array)
     _guard_tensors(table, None)
     _states[has_writable_arrays] = state
+    return True
 
 
 def adapt_reducers(table: dict[type, Any], reduce: Any, is_result: bool, is_call: bool) -> None:

@@ -326,7 +326,12 @@ def prepare_sending(*, is_frozen: bool) -> None:
     select_loky_pickler()  # the program may have restored the default
     if not is_frozen or "torch" in sys.modules:
         register_reducers(has_writable_arrays=not is_frozen)
-    if not is_frozen and ("dask" in sys.modules or "joblib" in sys.modules):
+    if not is_frozen:
+        _prepare_copying_pools()
+
+
+def _prepare_copying_pools() -> None:
+    if "dask" in sys.modules or "joblib" in sys.modules or "multiprocess" in sys.modules:
         from dsm_native._values.arrays.copying_pools import protect_copies
 
         protect_copies()
@@ -398,8 +403,8 @@ def _rebuild_array(
     array: Any = numpy.ndarray(shape, dtype, base, offset, strides or None)
     if not is_writable:
         array.flags.writeable = False
-    elif not extent.is_frozen:
-        register_reducers(has_writable_arrays=True)
+    elif not extent.is_frozen and register_reducers(has_writable_arrays=True):
+        _prepare_copying_pools()
     return array
 
 

@@ -211,3 +211,44 @@ dsm.zeros(1)
 assert dask.config.get("func_dumps") is pickle.dumps
 """
     check(source + COPIES + own_choice)
+
+
+def test_receiver_of_a_reference_also_sends_read_only_copies():
+    pytest.importorskip("joblib")
+    receiver = """
+import joblib, operator
+call = joblib.delayed(operator.attrgetter("flags.writeable"))(out)
+assert joblib.Parallel(2, backend="multiprocessing")([call]) == [False]
+"""
+    source = """
+class Import:
+    def __reduce__(self):
+        return exec, ("import joblib",)
+arguments = sys.argv[1], {"first": Import(), "out": dsm.zeros(3)}
+(process := multiprocessing.get_context("spawn").Process(target=exec, args=arguments)).start()
+process.join()
+assert process.exitcode == 0
+"""
+    check(source, receiver)
+
+
+def test_data_that_dask_scatters_is_a_read_only_copy():
+    pytest.importorskip("distributed")
+    source = """
+from distributed.protocol import deserialize, serialize
+def call(function, arrays):
+    return function([deserialize(*serialize(one, context={})) for one in arrays])
+"""
+    check(source + COPIES.replace("np.ma.masked_array(out)", "out.view(np.recarray)"))
+
+
+def test_multiprocess_sends_read_only_copies_and_dill_saves_ordinary_ones():
+    pytest.importorskip("multiprocess")
+    source = """
+import dill, multiprocess
+def call(function, argument):
+    with multiprocess.Pool(1) as pool:
+        return pool.apply(function, [argument])
+"""
+    saving = "assert dill.dumps(out) == dill.dumps(out.copy())"
+    check(source + COPIES.replace("np.ma.masked_array(out)", "out.reshape(2, 4).T") + saving)
