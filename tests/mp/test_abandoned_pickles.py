@@ -14,6 +14,7 @@ import pytest
 from processes import TIMEOUT_S, eventually, run
 
 from dsm_native import mp
+from dsm_native._tasks.shipping.pickling import pickled
 
 FORK = mp.get_context("fork")
 UNPICKLABLE = pickle.PicklingError, TypeError, AttributeError
@@ -77,6 +78,13 @@ def test_pickle_that_fails_exports_nothing(ends, how):
             "queue": lambda: mp.Queue().put(item),
             "pipe": lambda: mp.Pipe()[0].send(item),
         }[how]()
+
+
+def test_pickle_for_a_node_that_fails_exports_nothing(ends):
+    function = eval("lambda: (end, lock)", {"end": ends[0], "lock": threading.Lock()})
+    for value in (ends[0], threading.Lock()), function:
+        with pytest.raises(TypeError, match="lock"):
+            pickled(value)
 
 
 def test_result_that_fails_exports_nothing():

@@ -62,6 +62,7 @@ Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to k
 
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
+_EXPORT_COUNT = "multiprocessing.resource_sharer:_resource_sharer._key"
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -145,6 +146,7 @@ def pickled(
             if tables is not None:
                 tables.check_sharing(pickler)
         except Exception as error:
+            pickler.close_exports()
             _add_advice(pickler, error)
             raise
         return file.getvalue()
@@ -397,6 +399,7 @@ class Pickler(_DefinitionPickler):
         # The definitions in a result serve only to rebuild it, so copies lose no writes there.
         self._is_result = _on_node and shared is None and not is_remote
         self._mappings = mapped.Mappings(shared, is_remote)
+        self._earlier_exports = upstream.find(_EXPORT_COUNT, 0)
         self._cells: dict[int, tuple[CellType, CellType]] = {}  # each with its copy, by address
         # `__mp_main__` is a real module only in a spawned child. Elsewhere it aliases `__main__`.
         if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
@@ -454,6 +457,13 @@ class Pickler(_DefinitionPickler):
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
 
+    def close_exports(self) -> None:
+        """Close the descriptors that wait for the receiver of this pickle, which has none."""
+        if upstream.find(_EXPORT_COUNT, 0) > self._earlier_exports:
+            objects = [one for _, one in self.memo.copy().values()]
+            keys = upstream.list_shared_descriptors(objects, self._earlier_exports)
+            upstream.close_shared_descriptors(keys)
+
     def name_culprit(self, error: Exception) -> None:
         """Add a note that names the global or attribute at which pickling has failed."""
         if not self.unfinished:
@@ -476,6 +486,7 @@ class Pickler(_DefinitionPickler):
                 except Exception as other:
                     if type(other) is type(error) and len(trial.unfinished) == 1:
                         error.add_note(_describe_culprit(owner, f"{role} {name!r}", error))
+                trial.close_exports()
 
     def _track_definition(self, definition: Any, reduction: Any) -> Any:
         """Count a definition as unfinished until the last item of its state is pickled."""
