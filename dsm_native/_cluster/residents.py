@@ -170,6 +170,12 @@ class Residents(ClusterState):
         its calls raise `WorkerLostError`. With a class, this method replaces such an actor, and
         waits until the constructor has returned.
 
+        While one program uses an actor with `restart=True`, another that passes the class is
+        refused if both set an environment variable to different values, or run the same script in
+        different directories. With the same command line, it must also set the same variables.
+        Other differences in variables or directories are logged. The variables of a login, such as
+        `PATH`, are ignored.
+
         Args:
             cls: The class, or a function that returns the object. Omit it to find an actor.
             args: The constructor's positional arguments.
