@@ -162,7 +162,7 @@ if TYPE_CHECKING:
         WorkerLostError,
     )
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 # `open` and `zeros` are omitted, so that `import *` hides neither the built-in nor numpy's. So are
 # the classes that programs need only for annotations, and two errors of stored pickles.
