@@ -66,7 +66,7 @@ with dsm.{opening}, nodes=2, stripes=16) as cluster:
 """
     run_until_stopped(unit, name, source, "job runs")
     assert unit.log.count("job runs") == 1
-    assert bool(segments_of(name)) == ("linger" in opening)
+    assert bool(segments_of(name)) == opening.startswith("open")  # the task keeps it alive
 
 
 def test_calls_that_a_draining_client_awaits_succeed_and_leave_no_process(unit, name):
