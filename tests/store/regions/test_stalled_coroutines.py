@@ -227,7 +227,8 @@ def test_stalled_calls_name_the_holder_after_the_lock_timeout(single, label, mon
 
 @pytest.mark.parametrize("kind", ["key", "semaphore"])
 def test_canceled_release_still_happens(single, label, kind):
-    lock = single.default.lock(label) if kind == "key" else single.semaphore(label, 5)
+    key = label * 20  # too long for the stripe's slot, whose release never waits
+    lock = single.default.lock(key) if kind == "key" else single.semaphore(label, 5)
 
     async def main(holder):
         release = await start_waiting(lock.__aexit__(None, None, None))
