@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 import pytest
+from _pytest.fixtures import reorder_items
 
 ROOT = Path(__file__).resolve().parents[1]
 VARIABLES = ("DSM_LONG", "DSM_ROTATION", "DSM_SAMPLED", "DSM_KILL_SEED")  # they define the cases
@@ -24,12 +25,12 @@ REPEATED = os.environ.pop("DSM_REPEATED_ORDER", "")
 
 
 def shuffle(items, seed):
-    """Shuffle the items. Those of a file stay together, because they share its clusters."""
+    """Shuffle the items. Those that share a file or a fixture's parameter stay together."""
     chance, files = random.Random(seed), {}
     for item in items:
         files.setdefault(item.path, []).append(item)
     groups = chance.sample(list(files.values()), len(files))
-    return [item for group in groups for item in chance.sample(group, len(group))]
+    return reorder_items([item for group in groups for item in chance.sample(group, len(group))])
 
 
 def select_saved(items, path):
