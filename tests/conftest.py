@@ -11,6 +11,7 @@ import resource
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 
@@ -123,6 +124,16 @@ def _no_notice_of_slow_exits() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(subprocess.Popen, "communicate", communicate_without_notice)
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _frozen_libraries() -> Iterator[None]:
+    """Exempt a large library that the module's tests have imported from later collections."""
+    before = len(sys.modules)
+    yield
+    if len(sys.modules) > before + 100:
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.fixture(autouse=True)
