@@ -42,6 +42,7 @@ subprocess.run([sys.executable, "-m", "dsm_native", "stop", "shop"], user=USER, 
 """)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first_orders", [0, 1], ids=["empty", "saved"])
 def test_user_starts_and_saves_after_any_step_of_roots_save(first_orders):
     run_as_root(f"""

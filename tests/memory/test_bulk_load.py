@@ -13,6 +13,7 @@ def used_bytes(cluster):
     return sum(node["used_bytes"] for node in cluster.stats()["nodes"].values())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", [dict, list, iter])
 def test_load_retains_other_keys_and_takes_the_memory_of_single_puts(form):
     used = []

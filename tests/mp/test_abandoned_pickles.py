@@ -104,6 +104,7 @@ def test_call_that_is_not_loaded_exports_nothing(ends):
         pool.terminate()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["file_descriptor", "file_system"])
 def test_tensor_before_a_lambda_is_freed(strategy):
     pytest.importorskip("torch")

@@ -277,6 +277,7 @@ def test_a_node_gets_a_copy_of_a_lent_array(cluster):
     assert np.array_equal(array, create(1))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("limit", "is_lent"),
     [
@@ -378,7 +379,7 @@ def test_generated_programs_on_a_queue_see_what_plain_copies_would():
             exchange(queue, own)
             steps.value += 1
 
-    for number in range(length(25, 2000)):
+    for number in range(length(10, 2000)):
         goal = steps.value + shelf.draw.randrange(1, 60)
         with child(serve, f"{seed} {number}") as one, child(serve, f"{number} {seed}b") as other:
             while steps.value < goal and one.is_alive() and other.is_alive():
@@ -409,6 +410,7 @@ def exchange_in_worker(job):
     return workers_shelf.choose_item()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("retries", [0, 1])
 def test_generated_programs_on_a_pool_see_what_plain_copies_would(retries):

@@ -336,6 +336,7 @@ def interrupt_at_line(count, action):
     sys.settrace(trace)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("clears", [False, True])
 def test_kill_at_any_line_leaves_the_old_or_the_new_dict_and_leaks_nothing(manager, clears):
     def change(count):

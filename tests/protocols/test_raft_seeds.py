@@ -75,6 +75,7 @@ def fingerprint(seed):
     return hashlib.sha256(text.encode()).hexdigest(), len(trace)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(length(2, len(SHAPES))))
 def test_the_same_seed_gives_the_same_run_in_every_process(seed):

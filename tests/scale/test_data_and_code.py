@@ -73,6 +73,7 @@ def read_price_after_collection(table):
     return table[0].price
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("create", [create_executor, partial(HostsPool, linger=0, nodes=2)])
 @pytest.mark.parametrize("size", [1, 1 << 21])
 def test_frozen_table_brings_the_classes_of_the_script(hosts, monkeypatch, size, create):

@@ -315,6 +315,7 @@ pool = HostsExecutor(client, linger=0, nodes=2)
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("ending", "count"),
     [

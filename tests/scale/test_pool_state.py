@@ -244,6 +244,7 @@ def test_initializer_runs_once_and_its_state_ends_with_the_pool(create_pool, scr
     del unread
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("end", ["terminate", "del"])
 def test_loop_of_pools_leaves_no_state_of_earlier_ones(pool, create_pool, script, end):
     def list_states():

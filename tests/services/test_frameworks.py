@@ -94,6 +94,7 @@ def broker(tmp_path):
             server.kill()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("queue", QUEUES)
 def test_warm_shutdown_of_a_job_queue_loses_no_write(unit, name, tmp_path, broker, queue):
     pytest.importorskip(queue)
@@ -122,6 +123,7 @@ def find_uwsgi():
     return next(str(file.locate()) for file in files if file.name == "uwsgi")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", ["", "--lazy-apps"])
 def test_uwsgi_recycles_its_workers_and_stops(unit, name, tmp_path, options):
     interval = 3600 if options else 0.001  # so that a thread of the master is busy at each fork

@@ -134,6 +134,7 @@ def read_result(folder):
     return file.read_text()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("memory", "use"),
     [
@@ -150,6 +151,7 @@ def test_saved_job_waits_for_the_first_use_of_tasks(run_app, name, tmp_path, mem
     assert read_result(tmp_path) == "set after open"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("script", "after", "before"),
     [

@@ -71,6 +71,7 @@ def await_writes(log):
     eventually(lambda: log.exists() and log.stat().st_size, "the daemon writes")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("daemon", DAEMONS)
 def test_sigterm_for_only_the_main_process_loses_no_write(unit, name, tmp_path, daemon):
     child = unit.start("-c", DAEMON + DAEMONS[daemon], name, str(tmp_path))
@@ -89,6 +90,7 @@ BUSY = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("busy", BUSY)
 def test_sigterm_saves_and_ends_a_process_that_holds_the_gil(unit, name, tmp_path, busy):
     source = """

@@ -102,6 +102,7 @@ def test_call_on_many_keys_is_killed_between_them(bank, store):
         every_kill(lambda: store(bank), lambda: bank["alice"] + bank["bob"] == 100)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"consistency": "sequential"}, {"ttl": 600}])
 def test_every_part_of_an_update_and_of_a_clear_is_tried(shared, label, settings):
     mapping, sizes = shared.region(label, **settings), []

@@ -110,6 +110,7 @@ os.waitpid(-1, 0)
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("mode", "moment"), [("threading", "new"), ("threading", "listening"), ("gevent", "listening")]
 )

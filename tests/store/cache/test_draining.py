@@ -24,6 +24,7 @@ TASK, ACTOR = "cluster.submit(Writer().put, path)", "cluster.actor(Writer).put(p
 OWNED, OPENED = "dsm.Cluster(1)", "dsm.open(name, nodes=1)"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("call", [TASK, ACTOR])
 @pytest.mark.parametrize(("cluster", "end"), [(OWNED, ""), (OPENED, ""), (OPENED, "stop(name)")])
 def test_value_is_saved(name, tmp_path, cluster, call, end):

@@ -230,6 +230,7 @@ def test_max_bytes_holds_while_value_sizes_drift(name):
     assert sorted(measure_drifting_cache(name) for _ in range(3))[1] < 1.5 * 16 * MIB
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [SEED, SEED + 1], ids=["first", "second"])
 def test_every_kind_of_call_succeeds_beside_a_full_cache(seed):

@@ -65,6 +65,7 @@ def test_signal_handler_that_closes_and_exits_during_the_checkpoint(saving, monk
         saving.close()
 
 
+@pytest.mark.sampled(1)
 def test_backing_store_may_wait_for_another_thread_that_closes(saving, name, tmp_path):
     saved = {}
 

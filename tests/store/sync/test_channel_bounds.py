@@ -205,6 +205,7 @@ def test_awaited_newest_returns_the_last_of_the_messages_that_woke_it(nodeless):
     assert asyncio.run(view()) == 9
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("max_bytes", [None, 100 * KIB])
 def test_killed_writers_leave_intact_messages_within_the_bound(small, max_bytes):

@@ -129,6 +129,7 @@ def list_effects(folder):
     return found
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("route", ROUTES)
 def test_effects_of_an_exit(name, tmp_path, route):
     source, lacks = ROUTES[route]

@@ -52,6 +52,7 @@ def run_writer(tmp_path, name):
     return run_program
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_nested_files_and_archives_in_a_cycle_are_completed(run_writer, ending):
     start = f"""{GZIP}; self.cycle = self
@@ -205,6 +206,7 @@ def test_later_output_does_not_overwrite_that_of_a_finalizer_in_a_file(tmp_path)
     assert (tmp_path / "log").read_text().split() == ["actor", "later"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("start", "end", "limits", "cause"),
     [

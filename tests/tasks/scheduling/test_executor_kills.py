@@ -93,6 +93,7 @@ def test_queued_tasks_of_a_lost_worker_do_not_count_as_tried(cluster):
     assert [future.result(timeout=30) for future in queued + later] == [1] * 100
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["sleep", "SIGSTOP"])
 def test_hung_task_is_killed_after_its_timeout(cluster, how):
     def hang(x):  # refers to nothing of this module, whose import takes a second on a busy machine

@@ -71,6 +71,7 @@ threading.Thread(target=asyncio.run, args=(serve(),)).start()
 """
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     "ending",
     [
@@ -111,6 +112,7 @@ def test_normal_ending_finishes_the_tasks(name, tmp_path, ending):
     assert (done.returncode, done.stderr, len(os.listdir(tmp_path))) == (0, "", 5)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "ending",
     [
@@ -176,6 +178,7 @@ def queue_saves(actor):
 """
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "ending",
     [
@@ -198,6 +201,7 @@ def test_normal_ending_finishes_the_calls_of_actors(name, tmp_path, ending):
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "ending",
     [

@@ -198,6 +198,7 @@ def test_added_node_does_not_allow_the_removal_of_the_last_one(tmp_path, monkeyp
     assert dsm.verify(tmp_path).ok
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "count_nodes",
     [

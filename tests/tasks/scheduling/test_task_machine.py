@@ -155,6 +155,7 @@ class Round:
                 assert running <= width, events
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("is_owned", "nodes"), [(True, 3), (False, 1)])
 def test_random_steps_obey_the_rules_of_tasks(name, tmp_path, is_owned, nodes):

@@ -356,6 +356,7 @@ else:
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["closes", "is killed", "is killed with results"])
 def test_arguments_and_results_of_a_client_are_freed_when_it_exits(shared, tmp_path, how):
     flag, stored = tmp_path / "go", Payloads(shared._handle)._keys

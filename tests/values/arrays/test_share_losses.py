@@ -336,6 +336,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_worker_cannot_create_an_array_again_by_an_import(tmp_path, program):
     (script := tmp_path / "job.py").write_text(SCRIPT.format(PROGRAMS[program]))

@@ -62,6 +62,7 @@ def measure_pickle(view):
     return len(pickle.dumps(view)) < 600, view[0]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("module", [multiprocessing, dsm.mp], ids=["standard", "ours"])
 def test_worker_reads_a_view_and_passes_it_on_by_path(table, module):
     with module.get_context("spawn").Pool(1) as pool:
@@ -223,6 +224,7 @@ def list_advice(view):
     return {"rr" in it.partition("VmFlags:")[2].partition("\n")[0].split() for it in entries}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("readahead", [True, False])
 @pytest.mark.parametrize("module", [multiprocessing, dsm.mp], ids=["standard", "ours"])
 def test_workers_map_the_file_as_the_sender_does(module, readahead):

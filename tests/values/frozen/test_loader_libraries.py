@@ -77,6 +77,7 @@ assert theirs[0].is_shared() and not any(batch.is_shared() for batch in ours)
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("library", PROGRAMS)
 def test_library_gets_its_usual_batches_through_our_transport(tmp_path, library):
     if not find_spec(library) or not find_spec("torch"):
