@@ -66,9 +66,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """In CI, run only as many cases of a test as its marker `sampled` says."""
+    """In CI, run only as many cases of a test as its marker `sampled` says, unless it is named."""
     cases, omitted = {}, set()
-    for item in items if SAMPLED else ():
+    is_named = config.option.keyword or any("::" in argument for argument in config.args)
+    for item in items if SAMPLED and not is_named else ():
         if marker := item.get_closest_marker("sampled"):
             cases.setdefault((item.nodeid.partition("[")[0], *marker.args), []).append(item)
     for (_, count), group in cases.items():

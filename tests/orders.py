@@ -47,9 +47,13 @@ class Orders:
 
     def __init__(self, config):
         self.config, self.seed = config, os.environ.get("DSM_SHUFFLE", "")
-        worker = getattr(config, "workerinput", {}).get("workerid", "main")
-        self.path = ROOT / f"build/orders/{time.strftime('%m%d-%H%M%S')}-{os.getpid()}-{worker}"
+        own = ROOT / f"build/orders/{time.strftime('%m%d-%H%M%S')}-{os.getpid()}"
+        self.path = Path(getattr(config, "workerinput", {}).get("order_file", own))
         self.is_saved = False
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node):
+        node.workerinput["order_file"] = f"{self.path}-{node.gateway.id}"
 
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, items):
@@ -80,20 +84,15 @@ class Orders:
         self.path.write_text(json.dumps(run) + "\n")
         self.is_saved = True
 
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self):
-        report = yield
-        if report.failed and self.is_saved:
-            report.order_file = str(self.path.relative_to(ROOT))
-        return report
-
     @pytest.hookimpl(trylast=True)
     def pytest_runtest_logreport(self, report):
         if not report.failed:
             return
         lines = [f"\nFAILED in {report.when}: {report.nodeid}", report.longreprtext]
-        if hasattr(report, "order_file"):
-            lines.append(f"To repeat this order: make repeat ORDER={report.order_file}")
+        node = getattr(report, "node", None)
+        path = Path(node.workerinput["order_file"]) if node else self.path
+        if path.exists() and (ROOT / "Makefile").exists():  # a wheel's tests are temporary copies
+            lines.append(f"To repeat this order: make repeat ORDER={path.relative_to(ROOT)}")
         self._print(*lines)
 
     def pytest_sessionstart(self):

@@ -33,6 +33,7 @@ def run_python(tmp_path):
     """Return a function that gives a command's output, and the tests that it has run in order."""
     folder, log = tmp_path / "tests", tmp_path / "log"
     folder.mkdir()
+    (tmp_path / "Makefile").touch()
     shutil.copy(TESTS / "orders.py", folder)
     (folder / "conftest.py").write_text(CONFTEST)
     for letter in "abc":
@@ -63,6 +64,13 @@ def test_a_failure_is_printed_at_once_and_its_command_repeats_the_shuffled_order
     path = re.search(r"make repeat ORDER=(\S+)", before_summary)[1]
     assert run_python("tests/orders.py", path)[1] == order
     assert run_python("-m", "pytest", "tests", DSM_SHUFFLE="7")[1] == order
+
+
+def test_a_crashed_worker_names_its_order(run_python, tmp_path):
+    (tmp_path / "tests/test_a.py").write_text("import os\ndef test_crash(): os._exit(1)")
+    output, _ = run_python("-m", "pytest", "-q", "-n1", "tests/test_a.py")
+    path = re.search(r"make repeat ORDER=(\S+)", output)[1]
+    assert (tmp_path / path).read_text().splitlines()[1:] == ["tests/test_a.py::test_crash"]
 
 
 @pytest.mark.parametrize(("size", "count"), [(1, 1), (2, 3), (7, 1), (7, 3), (12, 4)])
