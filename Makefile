@@ -225,11 +225,12 @@ lint: $(VENV)/lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/cython-lint dsm_native tests/protocols
-	$(BIN)/clang-format --dry-run --Werror $$(git ls-files '*.c' '*.h')
+	$(BIN)/clang-format --dry-run --Werror $$(git ls-files '*.c' '*.h' || echo csrc/*/*.[ch])
 
-# Run mypy, and compare the stubs with the bindings.
+# Run mypy, check the types that a program sees, and compare the stubs with the bindings.
 types: $(VENV)/lint
 	$(BIN)/mypy
+	$(BIN)/mypy tests/typing/*.py
 	$(BIN)/python -m pytest -q tests/style/test_stubs.py
 
 # `asan` adds AddressSanitizer and UBSan, and `tsan` runs the threaded tests under ThreadSanitizer.

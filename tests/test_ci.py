@@ -68,7 +68,7 @@ def test_all_jobs_run_by_default_and_name_existing_targets(run_ci):
 @pytest.mark.parametrize(
     ("command", "job"),
     [
-        ("make lint", "static"),
+        ("make .* lint", "static"),
         ("^container", "python"),
         ("test-rest", "python"),
         ("make others", "compatibility"),
@@ -87,6 +87,12 @@ def test_a_failed_step_fails_its_job_and_all_other_steps_run(command, job, run_c
 def test_a_failed_setup_stops_the_run(command, run_ci):
     status, results, _ = run_ci(FAIL=command)
     assert (status, list(results), list_failed(results)) == (1, ["setup"], ["setup"])
+
+
+def test_a_missing_history_fails_only_a_run_of_all_jobs(run_ci):
+    assert run_ci("compatibility", FAIL="history.py")[0] == 0
+    status, results, _ = run_ci("--all", FAIL="history.py")
+    assert (status, list_failed(results)) == (1, ["compatibility"])
 
 
 def test_missing_packages_are_installed(run_ci):
@@ -157,7 +163,14 @@ def list_native_steps(outcome):
 
 @pytest.mark.parametrize("is_tracked", [False, True])
 @pytest.mark.parametrize(
-    ("path", "count"), [("dsm_native/a.py", 0), ("csrc/a/b.h", 4), ("a/b.pxd", 2), ("setup.py", 4)]
+    ("path", "count"),
+    [
+        ("dsm_native/a.py", 0),
+        ("csrc/a/b.h", 4),
+        ("a/b.pxd", 2),
+        ("setup.py", 4),
+        ("examples/project/a.py", 2),
+    ],
 )
 def test_since_skips_the_native_jobs_unless_their_files_changed(
     path, count, is_tracked, run_ci, git, tmp_path

@@ -49,5 +49,11 @@ jobs:
       - run: bash .ci/run ${{ matrix.job }}
         env:
           DSM_SHARD: ${{ matrix.shard }}
+          DSM_ROTATION: ${{ github.run_number }} # a repeated run selects the same cases
           # The default build of PyTorch includes CUDA, and can fill the disk.
           PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: orders-${{ strategy.job-index }}
+          path: build/orders
