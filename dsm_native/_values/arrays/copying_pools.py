@@ -13,7 +13,7 @@ import pickle
 import sys
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 from dsm_native._native import upstream
 from dsm_native._values.arrays.sent_copies import (
@@ -98,7 +98,9 @@ def _is_in_task(distributed: Any) -> bool:
 
 @cache
 def _extend_scatter() -> None:
-    from distributed.protocol import dask_serialize
+    from distributed import protocol
+
+    dask_serialize = cast("Any", protocol).dask_serialize
 
     def serialize(array: Any, context: Any = None) -> Any:
         if is_writable_view(array):
@@ -154,7 +156,7 @@ def _extend_dill(sender: type) -> None:
     """dill's handler of arrays precedes the reducers of `sender`. Other pickles stay unchanged."""
 
     def save(pickler: Any, array: Any) -> None:
-        if isinstance(pickler, sender) and is_writable_view(array):
+        if issubclass(type(pickler), sender) and is_writable_view(array):
             pickler.save_reduce(*reduce_read_only_copy(array), obj=array)
         else:
             own(pickler, array)
