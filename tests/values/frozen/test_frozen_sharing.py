@@ -55,7 +55,8 @@ def test_clusters_actors_and_joblib_pass_references(cluster, rows):
     joblib = pytest.importorskip("joblib")
     import dsm_native.joblib_backend  # noqa: F401
 
-    assert joblib.Parallel(2, "dsm_native")([joblib.delayed(identify)(rows)] * 3) == [place] * 3
+    with joblib.parallel_config("dsm_native", cluster=cluster):  # the module's may be open too
+        assert joblib.Parallel(2)([joblib.delayed(identify)(rows)] * 3) == [place] * 3
 
 
 def test_a_view_is_opened_in_place_and_outlives_its_replacement(cluster, rows):
