@@ -5,14 +5,12 @@ with a constant key, or `ANY_KEY`. The key of a call such as `get("a")` is follo
 In the scope `IMPORTED`, an `Import` stands in the place of the name.
 
 The scan follows the top of the stack. A value that it loses track of counts as read in full.
-A random draw that only sets the length of a `sleep` is no read, because it cannot affect a result.
 Any thread may call it.
 """
 
 from __future__ import annotations
 
 import opcode
-from itertools import takewhile
 from opcode import HAVE_ARGUMENT, hasjrel, opname, stack_effect
 from sys import version_info
 from types import CodeType
@@ -42,8 +40,6 @@ _LOCAL_ACTIONS = {  # one instruction may use two local variables
     if "FAST" in name and "CLEAR" not in name
 }
 _ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_")
-_DRAWS = {"choice", "expovariate", "gauss", "rand", "randint", "random", "randrange", "uniform"}
-_LOGGERS = {"debug", "error", "exception", "info", "print", "warning"}
 
 
 class Import(NamedTuple):
@@ -60,8 +56,6 @@ class _Use:
 
     def __init__(self, path: Path) -> None:
         self.path, self.is_read = path, True
-        self.sink: str | None = None  # "sleep" or a logger, if it is in the arguments of that call
-        self.targets: set[Path] = set()  # the variables that get the value of its expression
 
 
 class Accesses:
@@ -78,8 +72,6 @@ class Accesses:
         self._code, self._uses = code, list[_Use]()
         self._stack: list[Any] = []  # a use, a tuple with a constant, or None
         self._imported: list[tuple[Path, tuple[str, str]]] = []  # with the variable that gets it
-        self._start = 0  # the index of the first use in the current expression
-        self._stored: list[_Use] = []  # the uses of the last expression that a variable has got
         self._is_certain = True  # whether the current instruction is
         self._names = [*dict.fromkeys(code.co_varnames + code.co_cellvars), *code.co_freevars]
         self.reads: dict[tuple[str, Any], set[Path]] = {}
@@ -87,7 +79,6 @@ class Accesses:
         self.assigned: set[Any] = set()
         self.names = {*code.co_names}
         self._scan()
-        self._drop_jitter()
         for use in self._uses:
             if use.is_read:
                 _add(self.reads, use.path)
@@ -101,19 +92,6 @@ class Accesses:
             for table in self.reads, self.writes:
                 for steps in table.get(variable, ()):
                     _add(table, (*path, *steps))
-
-    def _drop_jitter(self) -> None:
-        delays = {it.path for it in self._uses if it.sink == "sleep"}
-        delays &= {(LOCAL, it) for it in self._code.co_varnames if it not in self._code.co_cellvars}
-        delays -= {
-            it.path[:2]
-            for it in self._uses
-            if it.is_read and not it.sink and it.targets != {it.path}
-        }
-        for use in self._uses:
-            is_delay = use.sink == "sleep" or (use.targets and use.targets <= delays)
-            if is_delay and use.path[-1] in _DRAWS:
-                use.is_read = False
 
     def _include(self, nested: Accesses) -> None:
         self.assigned |= nested.assigned
@@ -152,8 +130,6 @@ class Accesses:
                 is_reachable = not name.startswith(_ENDS) or "_IF_" in name
             elif name in _LOADS and _count_effect(operation, number) > _LOADS[name]:
                 self._stack.insert(-1, None)  # the second place of a callable
-            if operation in _JUMPS or name.startswith(("POP_", "STORE_", *_ENDS)):
-                self._start = len(self._uses) - name.endswith("_LOAD_FAST")
             if operation in _JUMPS:
                 following = next(it for it in range(at + 2, len(data), 2) if data[it])
                 more = stack_effect(operation, number, jump=True) - _count_effect(operation, number)
@@ -253,9 +229,6 @@ class Accesses:
     def _use_local(self, action: str, name: str, is_cell: bool) -> None:
         code = self._code
         if action == "STORE":
-            self._stored = self._uses[self._start :] or self._stored  # as in `a = b = draw()`
-            for use in self._stored:
-                use.targets.add(self._locate(name))
             if name in code.co_freevars:
                 self.assigned.add(name)
             if not self._store_import(self._locate(name)) and name not in code.co_freevars:
@@ -277,9 +250,6 @@ class Accesses:
         callee, path = first or second, None
         name = callee.path if type(callee) is _Use else ()
         keys = [it if type(it) is tuple else None for it in (*arguments, None, None)]
-        if name and (name[-1] == "sleep" or name[-1] in _LOGGERS):
-            for use in takewhile(lambda it: it is not callee, reversed(self._uses[self._start :])):
-                use.sink = name[-1]
         if name == (GLOBAL, "super") and arguments:
             path = _extend(arguments[-1], SUPER)
         elif name == (GLOBAL, "super") and self._code.co_argcount:

@@ -153,20 +153,16 @@ def test_live_object_or_overwritten_seed_does_not_count(source):
 @pytest.mark.parametrize(
     ("body", "is_shared"),
     [
-        ("time.sleep(n + random.random())", True),
-        ("wait = min(9, n * random.uniform(1, 2)); print(wait); time.sleep(wait)", True),
-        ("n *= 1 + random.random(); time.sleep(n)", True),
+        ("time.sleep(n + random.SystemRandom().random())", True),
         ("return random.SystemRandom().random(), secrets.choice('ab')", True),
-        ("time.sleep(random.random()); return random.random()", False),
-        ("wait = random.random(); time.sleep(wait); return wait", False),
-        ("wait = kept = random.random(); time.sleep(wait); return kept", False),
-        ("wait = random.random(); time.sleep(wait); return lambda: wait", False),
-        ("return random.random(), time.sleep(n)", False),
+        ("time.sleep(n + random.random())", False),
+        ("return n.sleep(random.uniform(6, 9))", False),
+        ("wait = random.random(); time.sleep(wait); return n.error(wait)", False),
         ("\n if n: return random.random()\n wait = 2**n\n time.sleep(wait)", False),
         ("numpy.random.seed(0); return random.random()", False),
     ],
 )
-def test_global_generator_counts_unless_it_only_gives_jitter(body, is_shared):
+def test_global_generator_counts_wherever_its_draw_goes(body, is_shared):
     source = f"import numpy, random, secrets, time\nrandom.seed(#)\ndef it(n): {body}"
     first, same, other = (hash_it(source.replace("#", it)) for it in "112")
     assert (first == same, first == other) == (True, is_shared)
