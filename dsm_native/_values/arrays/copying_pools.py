@@ -36,11 +36,18 @@ def protect_copies() -> None:
     backend: Any = backends.get("multiprocessing")
     if getattr(backend, "__module__", "").startswith("joblib."):
         joblib.register_parallel_backend("multiprocessing", _extend_backend(backend))
-    distributed = upstream.find_imported("distributed")
-    if hasattr(distributed, "get_worker") and not _is_in_task(distributed):
+    if hasattr(upstream.find_imported("distributed"), "default_client"):
         _extend_scatter()
-    if reduction := upstream.find_imported("multiprocess.reduction"):
-        _extend_dill(reduction.ForkingPickler)
+    sender = getattr(upstream.find_imported("multiprocess.reduction"), "ForkingPickler", None)
+    if sender is not None and not hasattr(sender, "reducer_override"):
+        sender.reducer_override = staticmethod(_reduce_view)  # dill's handlers precede its reducers
+
+
+def _reduce_view(value: Any) -> Any:
+    numpy = sys.modules["numpy"]
+    if issubclass(type(value), (numpy.ndarray, numpy.void)) and is_writable_view(value):
+        return reduce_read_only_copy(value)
+    return NotImplemented
 
 
 # ---- Dask ----------------------------------------------------------------------------------------
@@ -76,41 +83,43 @@ class _DaskDumps(str):
 def _create_pickler_class() -> Any:
     import cloudpickle
 
-    numpy = sys.modules["numpy"]
-
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, value: Any) -> Any:
-            if issubclass(type(value), numpy.ndarray | numpy.void) and is_writable_view(value):
-                return reduce_read_only_copy(value)
-            return super().reducer_override(value)
+            reduction = _reduce_view(value)
+            return super().reducer_override(value) if reduction is NotImplemented else reduction
 
     return Pickler
-
-
-def _is_in_task(distributed: Any) -> bool:
-    """The serializer of scattered data also sends a task's result, which is an ordinary copy."""
-    try:
-        distributed.get_worker()
-    except ValueError:
-        return False
-    return True
 
 
 @cache
 def _extend_scatter() -> None:
     from distributed import protocol
 
-    dask_serialize = cast("Any", protocol).dask_serialize
+    dask_serialize, numpy = cast("Any", protocol).dask_serialize, sys.modules["numpy"]
+    for kind in numpy.ndarray, numpy.ma.MaskedArray:
+        if getattr(own := dask_serialize.dispatch(kind), "__module__", "").startswith(
+            "distributed."
+        ):
+            dask_serialize.register(kind, _wrap_serializer(own))
 
+
+def _wrap_serializer(own: Callable[..., Any]) -> Callable[..., Any]:
     def serialize(array: Any, context: Any = None) -> Any:
-        if is_writable_view(array):
+        if is_writable_view(array) and _has_client():
             array = array.view() if array.flags.forc else array.copy()  # Dask's copy is writable
             array.flags.writeable = False
         return own(array, context)
 
-    own = dask_serialize.dispatch(plain := sys.modules["numpy"].ndarray)
-    if getattr(own, "__module__", "").startswith("distributed."):
-        dask_serialize.register(plain, serialize)
+    return serialize
+
+
+def _has_client() -> bool:
+    """Only a client scatters. A worker's results use the same serializer, and stay writable."""
+    try:
+        sys.modules["distributed"].default_client()
+    except ValueError:
+        return False
+    return True
 
 
 # ---- joblib --------------------------------------------------------------------------------------
@@ -146,25 +155,3 @@ def _load_read_only(load: Callable[..., Any], arguments: tuple[Any, ...]) -> Any
     array = load(*arguments)
     array.flags.writeable = False
     return array
-
-
-# ---- multiprocess, which has the pools of pathos -------------------------------------------------
-
-
-@cache
-def _extend_dill(sender: type) -> None:
-    """dill's handler of arrays precedes the reducers of `sender`. Other pickles stay unchanged."""
-
-    def save(pickler: Any, array: Any) -> None:
-        if issubclass(type(pickler), sender) and is_writable_view(array):
-            pickler.save_reduce(*reduce_read_only_copy(array), obj=array)
-        else:
-            own(pickler, array)
-
-    dill, numpy = upstream.find_imported("dill"), sys.modules["numpy"]
-    if dill is None:
-        return
-    dill.dumps(numpy.empty(0))  # it registers that handler at the first array
-    own = dill.Pickler.dispatch.get(numpy.ndarray)
-    if getattr(own, "__module__", "").startswith("dill."):
-        dill.register(numpy.ndarray)(save)

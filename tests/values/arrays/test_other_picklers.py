@@ -232,14 +232,24 @@ assert process.exitcode == 0
     check(source, receiver)
 
 
-def test_data_that_dask_scatters_is_a_read_only_copy():
+def test_dask_scatters_read_only_copies_and_returns_ordinary_ones():
     pytest.importorskip("distributed")
     source = """
-from distributed.protocol import deserialize, serialize
+import distributed
+local = {"host": "127.0.0.1", "dashboard_address": None, "worker_dashboard_address": "127.0.0.1:0"}
+scheduler = {"dashboard_address": "127.0.0.1:0"}
+cluster = distributed.LocalCluster(n_workers=1, scheduler_kwargs=scheduler, **local)
+client = distributed.Client(cluster)
 def call(function, arrays):
-    return function([deserialize(*serialize(one, context={})) for one in arrays])
+    return client.submit(function, client.scatter(arrays, hash=False)).result()
 """
-    check(source + COPIES.replace("np.ma.masked_array(out)", "out.view(np.recarray)"))
+    ending = """
+client.run(dsm.zeros, 1)
+assert client.submit(dsm.zeros, 4).result().flags.writeable
+client.close(), cluster.close()
+"""
+    ended = run(PRELUDE + source + COPIES + ending)
+    assert ended.returncode == 0, ended.stderr
 
 
 def test_multiprocess_sends_read_only_copies_and_dill_saves_ordinary_ones():
@@ -251,4 +261,4 @@ def call(function, argument):
         return pool.apply(function, [argument])
 """
     saving = "assert dill.dumps(out) == dill.dumps(out.copy())"
-    check(source + COPIES.replace("np.ma.masked_array(out)", "out.reshape(2, 4).T") + saving)
+    check(source + COPIES + saving)
