@@ -10,10 +10,11 @@ import threading
 from functools import partial
 from multiprocessing import resource_sharer
 
+import numpy as np
 import pytest
 from processes import TIMEOUT_S, eventually, run
 
-from dsm_native import mp
+from dsm_native import UsageError, mp
 from dsm_native._tasks.shipping.pickling import pickled
 
 FORK = mp.get_context("fork")
@@ -87,6 +88,45 @@ def test_pickle_for_a_node_that_fails_exports_nothing(ends):
             pickled(value)
 
 
+class Greeter:
+    def __init__(self, *_arguments):
+        pass
+
+    def wait(self, gate):
+        gate.wait()
+
+    def greet(self, end, *_rest):
+        return greet(end, lambda: b"x")
+
+
+def test_task_that_never_loads_its_arguments_exports_nothing(ends, shared):
+    end, lock = ends[0], threading.Lock()
+    assert shared.submit(count_exports, Unloadable(), end).exception()
+    assert shared.submit(count_exports, end, shared.submit(int, "no number")).exception()
+    with pytest.raises(TypeError, match="lock"):
+        list(shared.map(count_exports, [end, lock]))
+    with pytest.raises(TypeError, match="lock"):
+        shared.submit(partial(count_exports, end), lock)
+
+
+def test_task_whose_arguments_are_pickled_twice_gets_its_descriptor(ends, shared):
+    table = np.ones(10**6)
+    assert shared.submit(Greeter().greet, ends[0], table, [table]).result() == 1
+    assert ends[1].recv(9) == b"x"
+
+
+def test_refused_actor_and_canceled_call_export_nothing(ends, shared, label):
+    actor, gate = shared.actor(Greeter, [1], name=label), shared.event(label)
+    with pytest.raises(UsageError):
+        shared.actor(Greeter, [ends[0]], name=label)
+    actor.wait(gate)
+    assert actor.greet(ends[0]).cancel()
+    gate.set()
+    assert actor.greet(ends[0]).result() == 1
+    assert ends[1].recv(9) == b"x"
+    shared.stop_actor(actor)
+
+
 def test_result_that_fails_exports_nothing():
     with FORK.Pool(1) as pool:
         with pytest.raises(Exception, match="lock"):
@@ -111,7 +151,7 @@ def test_tensor_before_a_lambda_is_freed(strategy):
     program = """
 import gc, glob, os, sys, torch, torch.multiprocessing
 from multiprocessing.resource_sharer import _resource_sharer as sharer
-from dsm_native import mp
+from dsm_native import UsageError, mp
 torch.multiprocessing.set_sharing_strategy(sys.argv[1])
 def train(weights, schedule):
     return weights.sum().item() * schedule()

@@ -56,7 +56,7 @@ cdef object encode(object owner, object value, bint is_plain, object future):
         record, script_classes, large = owner._dump_record(value, owner._small_bytes_max)
         if record is not None and not script_classes and not large:
             return record, ()
-    return owner._pickle(handle, value, None if future is None else future._refer)
+    return owner._pickle(handle, value, None if future is None else future._shared)
 
 
 cpdef object decode(data, buffers):

@@ -58,7 +58,6 @@ from dsm_native._tasks.scheduling.callbacks import Calls
 from dsm_native._tasks.scheduling.ctrl_c import cancel_cluster_work
 from dsm_native._tasks.scheduling.future import LazyFuture, TaskFuture
 from dsm_native._tasks.scheduling.inputs import Sources, fill_inputs, take_futures
-from dsm_native._values.arrays.shared_views import refer
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,
@@ -89,11 +88,8 @@ class ActorFuture(ResidentFuture[Result]):
     def __init__(self, link: Link, method: str) -> None:
         LazyFuture.__init__(self, link.caller.callbacks)
         self._link, self._method = link, method
-        self._shared: list[Any] = []  # the memory to which the call refers
+        self._shared: list[Any] = []  # the memory and descriptors of the call
         self._alarms: list[Any] = []  # of the threads that wait behind the receiving one
-
-    def _refer(self, value: Any) -> Any:
-        return refer(self._shared, value)
 
     def _settle(self, kind: int, data: Any = None) -> None:
         settle_call(self, kind, data)

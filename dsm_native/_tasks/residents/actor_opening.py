@@ -199,7 +199,7 @@ class Opening:
         shared: list[Any] = []
         parts: list[Any] = []
         with importing_modules_by_value(), allowing_copies():
-            data = pickled(self._call, by_value=parts, views=partial(refer, shared))
+            data = pickled(self._call, by_value=parts, views=partial(refer, shared), exports=shared)
         return _Pickled(data, describe_definitions(parts), shared)
 
     def _define(self, actor_id: str, enter: Callable[[], bool]) -> bool:

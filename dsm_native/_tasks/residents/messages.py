@@ -8,6 +8,7 @@ the buffers, its pickle lists the shared parts of a call (shared_parts.py).
 from __future__ import annotations
 
 import pickle
+from functools import partial
 from typing import Any
 
 from dsm_native._native.cluster.handle import Handle
@@ -15,13 +16,16 @@ from dsm_native._store.regions.sessions import attach_clocks
 from dsm_native._tasks.scheduling.item_types import dump_record
 from dsm_native._tasks.scheduling.payloads import LARGE_BYTES
 from dsm_native._tasks.shipping.pickling import pickled
-from dsm_native._values.arrays.shared_views import Reducer
+from dsm_native._values.arrays.shared_views import Reducer, refer
 
 Body = tuple[Any, Any]  # a pickle and its out-of-band buffers
 
 
-def encode(handle: Handle, value: Any, views: Reducer | None = None) -> Body:
-    """Pickle any value, with this process's session."""
+def encode(
+    handle: Handle, value: Any, held: list[Any] | None = None, views: Reducer | None = None
+) -> Body:
+    """Pickle any value, with this process's session. `held` retains what the pickle refers to."""
+    views = views if held is None else partial(refer, held)
     buffers: list[pickle.PickleBuffer] = []
 
     def buffer_callback(buffer: pickle.PickleBuffer) -> bool:
@@ -32,7 +36,7 @@ def encode(handle: Handle, value: Any, views: Reducer | None = None) -> Body:
         return False
 
     sent = attach_clocks(handle, value)
-    return pickled(sent, buffer_callback, buffers.clear, views=views), buffers
+    return pickled(sent, buffer_callback, buffers.clear, views=views, exports=held), buffers
 
 
 class Encoding:

@@ -62,7 +62,6 @@ Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to k
 
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
-_EXPORT_COUNT = "multiprocessing.resource_sharer:_resource_sharer._key"
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -87,6 +86,7 @@ def pickled(
     tables: Any = None,
     references: _StartReferences | None = None,
     is_remote: bool = False,
+    exports: list[Any] | None = None,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -104,6 +104,7 @@ def pickled(
         tables: The `Tables` that provide the pickles of large globals.
         references: Returns the pickler's `persistent_id`, whenever pickling starts or restarts.
         is_remote: Whether the receiver is on another host, and so cannot map this host's files.
+        exports: Keeps the descriptors open that wait for the receiver. The default is `shared`.
     """
     if not shared_views.are_present():
         views = None
@@ -142,11 +143,10 @@ def pickled(
             pickler.extension, pickler.views, pickler.tables = extension, views, tables
             if references is not None:
                 pickler.persistent_id = references()
-            pickler.dump(value)
+            pickler.dump_holding(value, shared if exports is None else exports)
             if tables is not None:
                 tables.check_sharing(pickler)
         except Exception as error:
-            pickler.close_exports()
             _add_advice(pickler, error)
             raise
         return file.getvalue()
@@ -399,7 +399,6 @@ class Pickler(_DefinitionPickler):
         # The definitions in a result serve only to rebuild it, so copies lose no writes there.
         self._is_result = _on_node and shared is None and not is_remote
         self._mappings = mapped.Mappings(shared, is_remote)
-        self._earlier_exports = upstream.find(_EXPORT_COUNT, 0)
         self._cells: dict[int, tuple[CellType, CellType]] = {}  # each with its copy, by address
         # `__mp_main__` is a real module only in a spawned child. Elsewhere it aliases `__main__`.
         if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
@@ -457,12 +456,13 @@ class Pickler(_DefinitionPickler):
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
 
-    def close_exports(self) -> None:
-        """Close the descriptors that wait for the receiver of this pickle, which has none."""
-        if upstream.find(_EXPORT_COUNT, 0) > self._earlier_exports:
-            objects = [one for _, one in self.memo.copy().values()]
-            keys = upstream.list_shared_descriptors(objects, self._earlier_exports)
-            upstream.close_shared_descriptors(keys)
+    def dump_holding(self, value: Any, held: list[Any] | None) -> None:
+        """Pickle a value. Its unfetched descriptors close on failure, or when `held` is freed."""
+        if "multiprocessing.reduction" not in sys.modules:  # it has their reducers
+            return self.dump(value)
+        from dsm_native._native.values.messages import run_pickler
+
+        return run_pickler(self, value, held)
 
     def name_culprit(self, error: Exception) -> None:
         """Add a note that names the global or attribute at which pickling has failed."""
@@ -482,11 +482,10 @@ class Pickler(_DefinitionPickler):
                 trial.views, trial._mappings = self.views, self._mappings
                 trial.unfinished[0] = owner
                 try:
-                    trial.dump(value)
+                    trial.dump_holding(value, [])
                 except Exception as other:
                     if type(other) is type(error) and len(trial.unfinished) == 1:
                         error.add_note(_describe_culprit(owner, f"{role} {name!r}", error))
-                trial.close_exports()
 
     def _track_definition(self, definition: Any, reduction: Any) -> Any:
         """Count a definition as unfinished until the last item of its state is pickled."""
