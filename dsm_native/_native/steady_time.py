@@ -37,6 +37,14 @@ def read_boot_date_ns() -> int:
     return _private.time_ns() - _private.clock_gettime_ns(_private.CLOCK_BOOTTIME)
 
 
+def convert_to_date(moment: float) -> float:
+    """Return the date of a `monotonic` time, by the clock that gives files their times.
+
+    A pause between two readings makes the result late, so it takes the best of several.
+    """
+    return moment + min(-monotonic() + _private.time() for _ in range(3))
+
+
 def read_file_date_ns() -> int:
     """Return the earliest time that a write to a local file could now give it."""
     return _private.clock_gettime_ns(5)  # CLOCK_REALTIME_COARSE

@@ -208,11 +208,13 @@ def test_guard_does_not_save_into_a_half_unpacked_backup(service, name, sizes, i
 
 
 @pytest.mark.parametrize("corrupt", [os.remove, partial(os.truncate, length=600)])
-def test_guard_repairs_its_own_corrupt_directory(service, name, corrupt):
+def test_guard_repairs_its_own_corrupt_directory(service, name, corrupt, monkeypatch):
     service.order()
     service.kill_after_order()
     corrupt(service.path / "00000001.full")
-    schedule.save_as_visitor(name)
+    with monkeypatch.context() as patch:  # as if the process paused after it read the date
+        patch.setattr(time, "time", lambda: time.time_ns() / 1e9 - 0.05)
+        schedule.save_as_visitor(name)
     service.reboot()
     assert service.order() == 3
 

@@ -167,7 +167,7 @@ def _is_original(descriptor: int, path: str) -> bool:
     """Return whether a file predates the cluster's last save. No unpacked or copied one does."""
     saved_at = header.read(descriptor, "config.created_ns") / 1e9
     if written_at := read_latest(descriptor).written_at:
-        saved_at = time.time() - (time.monotonic() - written_at)
+        saved_at = time.convert_to_date(written_at)
     with contextlib.suppress(OSError):
         files = (os.stat(os.path.join(path, name)) for name in list_files(path))
         return has_latest(descriptor, path) and any(one.st_ctime < saved_at for one in files)
