@@ -111,8 +111,9 @@ class Shop:
         cluster.atomic("totals", "int64", 4).fetch_add(0, 1)
         with self.grid.writing(slice(0, 8)) as rows:
             rows += 1
-        assert cluster.submit(len, value).result() == len(value)
-        assert cluster.map(abs, range(-5, 0)) == [5, 4, 3, 2, 1]
+        # The test kills the last node at any time, also while that runs these tasks.
+        assert cluster.submit(len, value, retries=1).result() == len(value)
+        assert cluster.map(abs, range(-5, 0), retries=1) == [5, 4, 3, 2, 1]
 
     def serve_until_killed(self, batch, send):
         for number in itertools.count():
