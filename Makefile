@@ -14,7 +14,7 @@ SWEEP = $(BIN)/python -m pytest -q -rsfE -m sweep $(or $(1),$$(grep -rl --includ
 CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag + sys.abiflags)')/libdsm_core.a
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
-.PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-lowest test-newest test-all test-long \
+.PHONY: help build demo check coverage slow-tests test test-container test-unconfined test-rest test-releases test-lowest test-newest test-all test-long \
 	test-guest test-glibc test-pythons arm others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-programs brief-sim brief-linux tsan \
 	memcheck kill kill-programs corruption-program repeat crash levels sim mutations litmus fuzz cross release release-fixtures clean
@@ -81,6 +81,10 @@ coverage: build $(VENV)/test
 	rm -rf build/coverage && mkdir -p build/coverage
 	DSM_SAMPLED=1 $(call COVERAGE,run) -m pytest -q -n $(WORKERS) --dist worksteal -m "not sweep" $(ARGS); \
 	  status=$$?; $(call COVERAGE,combine) -q && $(call COVERAGE,report) && exit $$status
+
+# Run all Python tests, and choose those that CI rotates.
+slow-tests: build tools
+	$(BIN)/python tests/choose_slow_tests.py -q -n $(WORKERS) --dist worksteal -m "not sweep"
 
 # Run demo and test with the limits of a small container (needs root).
 test-container: build $(VENV)/test

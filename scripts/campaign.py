@@ -93,7 +93,7 @@ def run_part(name: str, part: Part) -> None:
     }
     variables = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
     variables["DSM_MUST_STEP"] = "1"  # a machine that cannot single-step must not record a pass
-    for selection in ("DSM_SAMPLED", "DSM_SHARD"):
+    for selection in ("DSM_SAMPLED", "DSM_QUICK", "DSM_SHARD"):
         variables.pop(selection, None)
     start = time.monotonic()
     passed = subprocess.run(part.command, shell=True, env=variables).returncode == 0

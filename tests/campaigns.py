@@ -20,12 +20,6 @@ def length(brief, full, variable=None):
     return full if LONG else brief
 
 
-def sample(cases, count, rotation=ROTATION):
-    """Return `count` evenly spaced cases. Consecutive rotations reach all of them."""
-    chosen = {(rotation + step * len(cases) // count) % len(cases) for step in range(count)}
-    return [cases[index] for index in sorted(chosen)]
-
-
 def choose_seed(variable="DSM_KILL_SEED"):
     """Return the variable's seed. Without it, brief runs repeat one seed and long runs explore."""
     return length(1, random.randrange(1, 10_000), variable)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from campaigns import LONG, SAMPLED, sample
+from campaigns import LONG
 from deferred_nodes import DeferredCluster
 from hypothesis import HealthCheck, settings
 from members import NEVER_SUSPECT
@@ -30,6 +30,7 @@ from processes import (
     fresh_name,
     segments_of,
 )
+from rotation import pytest_collection_modifyitems  # noqa: F401 - a hook
 from shards import pytest_select_shard  # noqa: F401 - a hook
 
 import dsm_native as dsm
@@ -45,7 +46,7 @@ DATA_FOLDERS += ("store/checkpoints", "store/regions", "store/sync")
 MARKERS = (
     "long: a campaign that runs briefly by default, and at full length with DSM_LONG=1",
     "needs(shm_mib, files): skipped with less /dev/shm or a lower limit on open files",
-    "sampled(count): each case takes seconds, so CI (DSM_SAMPLED=1) runs that many in rotation",
+    "sampled(count): each case takes seconds, so CI runs at most that many (tests/rotation.py)",
     "sweep: calls `clean` or `dsm ls`, or overloads the machine, so it must run alone",
 )
 
@@ -63,19 +64,6 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell's background job ignores SIGINT, but the tests of Ctrl-C need the usual handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """In CI, run only as many cases of a test as its marker `sampled` says, unless it is named."""
-    cases, omitted = {}, set()
-    is_named = config.option.keyword or any("::" in argument for argument in config.args)
-    for item in items if SAMPLED and not is_named else ():
-        if marker := item.get_closest_marker("sampled"):
-            cases.setdefault((item.nodeid.partition("[")[0], *marker.args), []).append(item)
-    for (_, count), group in cases.items():
-        omitted |= {*group} - {*sample(group, count)}
-    config.hook.pytest_deselected(items=list(omitted))
-    items[:] = [item for item in items if item not in omitted]
 
 
 def pytest_collection_finish() -> None:

@@ -19,7 +19,8 @@ import pytest
 from _pytest.fixtures import reorder_items
 
 ROOT = Path(__file__).resolve().parents[1]
-VARIABLES = ("DSM_LONG", "DSM_ROTATION", "DSM_SAMPLED", "DSM_KILL_SEED")  # they define the cases
+# These define the cases.
+VARIABLES = ("DSM_LONG", "DSM_ROTATION", "DSM_SAMPLED", "DSM_QUICK", "DSM_KILL_SEED")
 # Removed, so that it does not apply to a pytest that a test starts.
 REPEATED = os.environ.pop("DSM_REPEATED_ORDER", "")
 
@@ -49,6 +50,7 @@ class Orders:
         self.config, self.seed = config, os.environ.get("DSM_SHUFFLE", "")
         own = ROOT / f"build/orders/{time.strftime('%m%d-%H%M%S')}-{os.getpid()}"
         self.path = Path(getattr(config, "workerinput", {}).get("order_file", own))
+        self.variables = {name: os.environ.get(name, "") for name in VARIABLES}
         self.is_saved = False
 
     @pytest.hookimpl(optionalhook=True)
@@ -78,7 +80,7 @@ class Orders:
         run = {
             "directory": os.path.relpath(invocation.dir, ROOT),
             "arguments": [*map(str, invocation.args)],
-            "variables": {name: os.environ.get(name, "") for name in VARIABLES},
+            "variables": self.variables,
         }
         self.path.parent.mkdir(parents=True, exist_ok=True)
         self.path.write_text(json.dumps(run) + "\n")
@@ -96,7 +98,7 @@ class Orders:
         self._print(*lines)
 
     def pytest_sessionstart(self):
-        names = ["DSM_ROTATION"] * bool(os.environ.get("DSM_SAMPLED"))
+        names = ["DSM_ROTATION"] * any(map(os.environ.get, ("DSM_SAMPLED", "DSM_QUICK")))
         names += ["DSM_SHUFFLE"] * bool(self.seed)
         if names and not self.config.option.collectonly:
             self._print(" ".join(f"{name}={os.environ[name]}" for name in names))

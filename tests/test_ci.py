@@ -16,6 +16,7 @@ NATIVE_STEPS = ["test-wheel", "memcheck", "brief-programs", "tsan"]
 STUB = """#!/bin/bash
 call="${0##*/} $*"
 echo "${DSM_SHARD:--} $call" >>"$LOG"
+[[ -z $DSM_QUICK ]] || echo "$call" >>"$LOG.quick"
 [[ $call != *history.py ]] || echo "$RELEASE"
 [[ $call != clang* ]] || read -r _ # its source, or the writer would get SIGPIPE
 [[ ${0##*/} != "$LEFT" ]] || { echo "a leftover"; exit 0; }
@@ -93,6 +94,13 @@ def test_a_missing_history_fails_only_a_run_of_all_jobs(run_ci):
     assert run_ci("compatibility", FAIL="history.py")[0] == 0
     status, results, _ = run_ci("--all", FAIL="history.py")
     assert (status, list_failed(results)) == (1, ["compatibility"])
+
+
+def test_slow_tests_rotate_except_in_a_run_of_everything(run_ci, tmp_path):
+    run_ci("--all", DSM_QUICK="1")
+    assert not (tmp_path / "log.quick").exists()
+    run_ci()
+    assert "make test-rest" in (tmp_path / "log.quick").read_text().splitlines()
 
 
 def test_missing_packages_are_installed(run_ci):

@@ -1,4 +1,4 @@
-"""The plugin that shuffles, saves and repeats orders of tests, and the rotation of slow cases."""
+"""The plugin that shuffles, saves and repeats orders of tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import subprocess
 import sys
 
 import pytest
-from campaigns import sample
 from processes import TESTS, environment
 
 CONFTEST = """
@@ -71,11 +70,3 @@ def test_a_crashed_worker_names_its_order(run_python, tmp_path):
     output, _ = run_python("-m", "pytest", "-q", "-n1", "tests/test_a.py")
     path = re.search(r"make repeat ORDER=(\S+)", output)[1]
     assert (tmp_path / path).read_text().splitlines()[1:] == ["tests/test_a.py::test_crash"]
-
-
-@pytest.mark.parametrize(("size", "count"), [(1, 1), (2, 3), (7, 1), (7, 3), (12, 4)])
-def test_consecutive_rotations_reach_every_case(size, count):
-    cases = list(range(size))
-    days = [sample(cases, count, 20_000 + day) for day in range(-(-size // count))]
-    assert {len(set(chosen)) for chosen in days} == {min(size, count)}
-    assert {case for chosen in days for case in chosen} == set(cases)
