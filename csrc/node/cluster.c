@@ -109,6 +109,12 @@ static dsm_status await_control(dsm_call *call, dsm_cluster *cluster, const char
   return status;
 }
 
+static dsm_status refuse_stopping(dsm_call *call, dsm_cluster *cluster, int node) {
+  if (node == DSM_CLIENT && dsm_ending_is_retained(cluster))
+    return dsm_fail(call, DSM_RETRY, "the cluster is being saved", -1, -1, 0, 0);
+  return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
+}
+
 static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name, int node) {
   bool alone = false;
   if (node == DSM_CLIENT) DSM_TRY(dsm_lifetime_enter(call, &alone));
@@ -116,11 +122,11 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   if (is_foreign(call->space)) return dsm_adopt_cluster(call);
   dsm_user_serve_request(call->space); /* before any lock, which the requesting process may hold */
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
-  if (state == DSM_STATE_STOPPING && node == DSM_CLIENT && dsm_ending_is_retained(cluster))
-    return dsm_fail(call, DSM_RETRY, "the cluster is being saved", -1, -1, 0, 0);
-  if (state == DSM_STATE_STOPPING)
-    return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
+  if (state == DSM_STATE_STOPPING) return refuse_stopping(call, cluster, node);
   dsm_status status = follow_with_retries(call);
+  /* A stop since that check may have unlinked the segments. */
+  if (status != DSM_OK && dsm_cluster_state_read(cluster) == DSM_STATE_STOPPING)
+    return refuse_stopping(call, cluster, node);
   DSM_TRY(status == DSM_NOT_FOUND ? fail_without_store_file(call, cluster, alone) : status);
   if (dsm_lifetime_orphaned(cluster)) {
     dsm_cluster_stop(cluster);

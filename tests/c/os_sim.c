@@ -441,8 +441,3 @@ void dsm_sim_truncate(const char *name) {
 bool dsm_sim_backed(const dsm_os_segment *segment, uint64_t offset) {
   return world->segments[segment->handle].backed[offset / DSM_PAGE_BYTES];
 }
-
-void dsm_os_pause(uint32_t wait_us) {
-  (void)wait_us;
-  dsm_os_yield();
-}

@@ -42,8 +42,8 @@ void dsm_sim_clock_advance(uint64_t ns);
 void dsm_sim_namespace_set(uint64_t number);
 /* Sets the running process's CPU. Each process starts on its own. */
 void dsm_sim_processor_set(uint32_t processor);
-/* The next wait on a word runs this callback, which stands for other processes, instead of
- * sleeping. */
+/* The next pause or wait on a word runs this callback, which stands for other processes, instead
+ * of sleeping. */
 void dsm_sim_while_waiting(void (*call)(void *argument), void *argument);
 
 /* Sets the unit in which memory is backed and released. Call it before a segment exists. */

@@ -97,15 +97,22 @@ void dsm_os_mutex_unlock(dsm_os_mutex_shm *mutex) {
   mutex->words[1] = 0;
 }
 
+static bool run_other_processes(void) {
+  void (*call)(void *argument) = world->while_waiting;
+  world->while_waiting = NULL;
+  if (call) call(world->while_waiting_argument);
+  return call != NULL;
+}
+
 /* Only one thread runs at a time, so the word cannot change and the wait uses its full time. */
 void dsm_os_word_wait(const dsm_atomic_u32 *word, uint32_t expected, uint32_t wait_us) {
   if (dsm_load_relaxed_u32(word) != expected) return;
-  void (*call)(void *argument) = world->while_waiting;
-  world->while_waiting = NULL;
-  if (call)
-    call(world->while_waiting_argument);
-  else
-    idle((uint64_t)wait_us * 1000u);
+  if (!run_other_processes()) idle((uint64_t)wait_us * 1000u);
+}
+
+void dsm_os_pause(uint32_t wait_us) {
+  (void)wait_us;
+  if (!run_other_processes()) dsm_os_yield();
 }
 
 void dsm_sim_while_waiting(void (*call)(void *argument), void *argument) {

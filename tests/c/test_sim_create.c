@@ -418,7 +418,24 @@ static void test_adopter_is_killed(uint64_t next_namespace) {
   CHECK(at > shape.nodes);
 }
 
+static void close_action(void *owner) {
+  dsm_cluster_stop(((fixture *)owner)->cluster);
+  fixture_close(owner, true);
+}
+
+static void test_cluster_ends_during_attach(void) {
+  dsm_sim_start(9);
+  fixture owner = fixture_create(&shape);
+  dsm_cluster *cluster;
+  dsm_fault fault;
+  dsm_space_node(owner.call.space, 1)->magic = DSM_CREATING_MAGIC; /* so that the call waits */
+  dsm_sim_while_waiting(close_action, &owner);
+  CHECK_EQUAL(dsm_cluster_attach(shape.name, -1, &cluster, &fault), DSM_NO_CLUSTER);
+  dsm_sim_stop();
+}
+
 int main(void) {
+  test_cluster_ends_during_attach();
   for (uint64_t next = 0; next < 3; next++) test_adopter_is_killed(next);
   test_node_is_started_again();
   test_owner_and_successor_die();
