@@ -69,7 +69,8 @@ def test_a_polars_frame_is_viewed_in_place(shared, region):
     assert viewed.equals(frame)
     assert viewed.schema == frame.schema
     assert is_in_shared_memory(address(viewed["number"].to_numpy()))
-    assert is_in_shared_memory(address(region.view("series").to_numpy()))
+    series = region.view("series")
+    assert is_in_shared_memory(address(series.to_numpy()))
     viewed[0, "number"] = 7
     assert region["frame"].equals(frame)
     assert stored_bytes(shared, region, frame[5000:10_000]) < 500_000
@@ -96,7 +97,8 @@ def test_a_viewed_sparse_matrix_supports_reads(region, kind):
     ):
         found = read(region.view("matrix")["counts"])
         assert np.allclose(found.toarray() if sparse.issparse(found) else found, read(dense))
-    assert is_in_shared_memory(address(region.view("matrix")["counts"].data))
+    viewed = region.view("matrix")["counts"]  # its mapping ends with it
+    assert is_in_shared_memory(address(viewed.data))
 
 
 @pytest.mark.parametrize("rows", [4, 3000])
