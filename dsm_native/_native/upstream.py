@@ -11,7 +11,7 @@ Other files have these patches and settings, and docs/limits.md gives the conseq
 
     _cluster/sigterm.py                `_signal.signal` and `_signal.getsignal`
     _values/arrays/copying_pools.py    Dask's "func_dumps", joblib's backend "multiprocessing", and
-                                       the handlers of arrays in dill and `dask.distributed`
+                                       the picklers of `multiprocess` and `dask.distributed`
     _values/arrays/other_picklers.py   loky's pickler, cloudpickle's dispatch table, and the
                                        `copyreg` entry of `AuthenticationString`
     _values/arrays/sent_copies.py      the reducers of `ForkingPickler` for arrays and tensors
@@ -99,6 +99,7 @@ SYMBOLS = {
         "max_nbytes has no effect."
     ),
     "joblib._memmapping_reducer:has_shareable_memory": "max_nbytes has no effect.",
+    "distributed:Worker._instances": "A shared array is read-only as the result of a Dask task.",
     "gevent._hub_local:get_hub_if_exists": "A wait blocks the other greenlets of its thread.",
     "numpy.ma:MaskedArray()._fill_value": "A masked array is stored with an explicit fill value.",
     "ray.experimental.internal_kv:_internal_kv_put": "Hosts free broadcasts with the Ray job.",

@@ -36,7 +36,7 @@ def protect_copies() -> None:
     backend: Any = backends.get("multiprocessing")
     if getattr(backend, "__module__", "").startswith("joblib."):
         joblib.register_parallel_backend("multiprocessing", _extend_backend(backend))
-    if hasattr(upstream.find_imported("distributed"), "default_client"):
+    if hasattr(upstream.find_imported("distributed"), "Client"):
         _extend_scatter()
     sender = getattr(upstream.find_imported("multiprocess.reduction"), "ForkingPickler", None)
     if sender is not None and not hasattr(sender, "reducer_override"):
@@ -105,7 +105,7 @@ def _extend_scatter() -> None:
 
 def _wrap_serializer(own: Callable[..., Any]) -> Callable[..., Any]:
     def serialize(array: Any, context: Any = None) -> Any:
-        if is_writable_view(array) and _has_client():
+        if is_writable_view(array) and not _is_dask_worker():
             array = array.view() if array.flags.forc else array.copy()  # Dask's copy is writable
             array.flags.writeable = False
         return own(array, context)
@@ -113,13 +113,10 @@ def _wrap_serializer(own: Callable[..., Any]) -> Callable[..., Any]:
     return serialize
 
 
-def _has_client() -> bool:
-    """Only a client scatters. A worker's results use the same serializer, and stay writable."""
-    try:
-        sys.modules["distributed"].default_client()
-    except ValueError:
-        return False
-    return True
+def _is_dask_worker() -> bool:
+    """The serializer of scattered data also sends a worker's results, which are ordinary copies."""
+    workers = list(upstream.find("distributed:Worker._instances", ()))
+    return any(worker.status.name != "closed" for worker in workers)
 
 
 # ---- joblib --------------------------------------------------------------------------------------

@@ -239,12 +239,13 @@ import distributed
 local = {"host": "127.0.0.1", "dashboard_address": None, "worker_dashboard_address": "127.0.0.1:0"}
 scheduler = {"dashboard_address": "127.0.0.1:0"}
 cluster = distributed.LocalCluster(n_workers=1, scheduler_kwargs=scheduler, **local)
-client = distributed.Client(cluster)
+client = distributed.Client(cluster, set_as_default=False)
 def call(function, arrays):
     return client.submit(function, client.scatter(arrays, hash=False)).result()
 """
     ending = """
 client.run(dsm.zeros, 1)
+client.submit(lambda: distributed.get_client() and None).result()
 assert client.submit(dsm.zeros, 4).result().flags.writeable
 client.close(), cluster.close()
 """
