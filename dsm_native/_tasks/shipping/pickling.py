@@ -458,11 +458,12 @@ class Pickler(_DefinitionPickler):
 
     def dump_holding(self, value: Any, held: list[Any] | None) -> None:
         """Pickle a value. Its unfetched descriptors close on failure, or when `held` is freed."""
-        if "multiprocessing.reduction" not in sys.modules:  # it has their reducers
-            return self.dump(value)
-        from dsm_native._native.values.messages import run_pickler
+        if "multiprocessing.reduction" in sys.modules:  # it has their reducers
+            from dsm_native._native.values.messages import run_pickler
 
-        return run_pickler(self, value, held)
+            run_pickler(self, value, held)
+        else:
+            self.dump(value)
 
     def name_culprit(self, error: Exception) -> None:
         """Add a note that names the global or attribute at which pickling has failed."""
