@@ -30,12 +30,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from rotation import PERIOD, SLOW_TESTS, TESTS, identify, select_cases
+from rotation import PERIOD, SLOW_TESTS, TESTS, checksum_source, identify, select_cases
 
 MAX_LOSS = 0.0042
 SLOW_S = 0.3  # for all cases of a test together
-# These check the sources, the manual and old data, which coverage does not reflect.
-ALWAYS = ("style/", "released/", "test_documents.py")
+# These check the sources, the manual, the tools and old data, which coverage does not reflect.
+ALWAYS = ("style/", "released/", "test_documents.py", "test_examples.py", "test_build.py")
+ALWAYS += ("test_checkout.py", "test_ci.py", "mutations/test_mutations.py::test_bug_applies")
 ROTATIONS = range(2 * PERIOD)
 BITMAP_SIZE = 1 << 17
 PROLOGUE = f"""
@@ -175,7 +176,7 @@ def choose(total, tests):
 def write_list(slow):
     lines, last = ["# `make slow-tests` writes this list, and tests/rotation.py reads it."], None
     for file, _, name in sorted(test.partition("::") for test in slow):
-        lines += [file] * (file != last) + [f"  {name}"]
+        lines += [file] * (file != last) + [f"  {name} {checksum_source(f'{file}::{name}')}"]
         last = file
     SLOW_TESTS.write_text("\n".join(lines) + "\n")
 

@@ -14,9 +14,11 @@ from rotation import PERIOD, select_cases
 CASES = """
 import os, pytest
 
+
 @pytest.mark.parametrize("number", range(3))
 def test_slow(number):
     pass
+
 
 def test_new():
     assert "DSM_QUICK" not in os.environ
@@ -33,7 +35,7 @@ def test_consecutive_rotations_run_every_case_once(size, count, is_slow):
     assert max(map(len, days)) <= (count or size)
 
 
-def test_only_listed_tests_rotate_unless_they_are_named(tmp_path):
+def test_only_listed_tests_rotate_unless_they_are_named_or_edited(tmp_path):
     def run(*arguments, quick="1"):
         variables = {"PYTHONPATH": "", "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         return subprocess.check_output(
@@ -41,15 +43,18 @@ def test_only_listed_tests_rotate_unless_they_are_named(tmp_path):
             env=environment(**variables, DSM_QUICK=quick, DSM_ROTATION=str(day)), text=True,
         )  # fmt: skip
 
-    for name in "rotation.py", "campaigns.py":
+    for name in "rotation.py", "campaigns.py", "choose_slow_tests.py":
         shutil.copy(TESTS / name, tmp_path)
     (tmp_path / "test_a.py").write_text(CASES)
-    (tmp_path / "slow_tests.txt").write_text("test_a.py\n  test_slow\ntest_b.py\n  test_new\n")
+    listing = "from choose_slow_tests import *; write_list(['test_a.py::test_slow'])"
+    subprocess.run([sys.executable, "-c", listing], cwd=tmp_path, check=True)
     days = (day for day in range(PERIOD) if select_cases("test_a.py::test_slow", [0], 0, True, day))
     day = next(days)
     assert "2 passed, 2 deselected" in run()
     assert "3 passed in" in run("test_a.py::test_slow")
     assert "4 passed in" in run(quick="")
+    (tmp_path / "test_a.py").write_text(CASES.replace("range(3)", "range(4)"))
+    assert "5 passed in" in run()
 
 
 def test_slow_test_rotates_only_if_others_run_its_statements():
