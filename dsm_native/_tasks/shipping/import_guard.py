@@ -38,7 +38,8 @@ def being_imported() -> list[str]:
     names = []
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        if frame.f_code.co_name == "<module>":
+        # The code of an `eval` in a function has that name too, but the function's locals.
+        if frame.f_code.co_name == "<module>" and frame.f_locals is frame.f_globals:
             name = frame.f_globals.get("__name__")
             module = sys.modules.get(name) if isinstance(name, str) else None
             if name != "__main__" and module and module.__dict__ is frame.f_globals:

@@ -10,6 +10,7 @@ import pytest
 from processes import eventually, run
 
 import dsm_native as dsm
+from dsm_native._tasks.shipping.import_guard import being_imported
 
 HANDLER = """
 import dsm_native as dsm, os, signal, sys, threading, time
@@ -173,6 +174,10 @@ def test_callbacks_may_wait_and_exit_and_run_before_the_executor_ends(shared, mo
             pool.submit(abs, -1).add_done_callback(lambda done: told.append(done.result()))
     assert told == [1, future, *[1] * 20]
     assert complaints == [SystemExit]
+
+
+def test_eval_in_a_function_is_no_import_of_its_module():
+    assert eval("being_imported()", globals(), {"being_imported": being_imported}) == []
 
 
 def test_a_finalizer_may_wait_for_tasks(shared):
