@@ -17,7 +17,7 @@ import dsm_native as dsm
 from dsm_native._base import background
 from dsm_native._store.regions.hidden import cached_region
 from dsm_native._tasks.residents import finished, messages, registry, storage
-from dsm_native._tasks.residents.ledger import Call, Ledger, new_id, open_ledger
+from dsm_native._tasks.residents.ledger import Call, Ledger, new_id, open_ledger, program_of
 from dsm_native._tasks.residents.shared_parts import PARTS, Part, SharedParts, split_body
 
 TIMEOUT_S = 60
@@ -74,9 +74,9 @@ def fill(cluster):
                 refused += 1
 
 
-def find_keeper(cluster):
-    records = registry.read_all(cluster._handle).items()
-    return next(record.process[0] for key, record in records if key.startswith(registry.KEEPER))
+def find_keeper(cluster, future):
+    """Each program that has submitted to the cluster has a keeper of its own."""
+    return registry.read(cluster._handle, registry.KEEPER + program_of(future.id))[0].process[0]
 
 
 def count_part_bytes(cluster):
@@ -144,7 +144,7 @@ def test_attempt_that_lost_its_keeper_yields_no_result(one, tmp_path, number):
     jobs = one.executor(detach=True, retries=1)
     dependent = jobs.submit(str.upper, jobs.submit(train, tmp_path / "started"))
     eventually((tmp_path / "started").exists, "the task runs")
-    os.kill(find_keeper(one), number)
+    os.kill(find_keeper(one, dependent), number)
     assert dependent.result(TIMEOUT_S) == "COMPLETE"
 
 
@@ -152,7 +152,7 @@ def test_suspended_keeper_is_resumed_and_costs_no_retry(one, tmp_path):
     submit = open_submit(one, "detached", retries=0)
     with blocked(submit, tmp_path) as first:
         dependent = submit(str, first)
-        os.kill(find_keeper(one), signal.SIGSTOP)
+        os.kill(find_keeper(one, first), signal.SIGSTOP)
     assert dependent.result(TIMEOUT_S) == "None"
 
 
