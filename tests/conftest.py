@@ -127,12 +127,16 @@ def _frozen_libraries() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _plain_library_loggers() -> None:
-    """Reset the formatters and filters of large libraries that an earlier test has imported.
+    """Keep the loggers of large libraries that an earlier test has imported away from workers.
 
-    A spawned pool copies them, so each of its workers would spend seconds on those imports.
+    A spawned pool copies formatters and filters, so its workers would spend seconds on those
+    imports. PyTorch has so many loggers that their settings would become a stored payload.
     """
-    for name, logger in logging.root.manager.loggerDict.copy().items():
-        if name.startswith(("torch", "distributed")) and isinstance(logger, logging.Logger):
+    loggers = logging.root.manager.loggerDict
+    for name, logger in loggers.copy().items():
+        if name.partition(".")[0] == "torch":
+            del loggers[name]
+        elif name.startswith("distributed") and isinstance(logger, logging.Logger):
             logger.filters = []
             for handler in logger.handlers:
                 if type(handler) is logging.StreamHandler:
