@@ -143,6 +143,8 @@ def test_an_environment_larger_than_a_record(name, tmp_path, monkeypatch):
     """Queued tasks keep the settings that they were sent with, and no checkpoint has those."""
     secret = os.urandom(20_000).hex()
     monkeypatch.setenv("SECRET", secret)
+    for state in "submitter", "_imports":  # or later tests would send these variables too
+        monkeypatch.setattr(preparation, state, None)
     with dsm.Cluster(nodes=1, name=name, stripes=16, faults=True) as cluster:
         assert cluster.submit(abs, 0).result() == 0
         cluster.faults.pause(0)
