@@ -40,7 +40,8 @@ def read_boot_date_ns() -> int:
 def convert_to_date(moment: float) -> float:
     """Return the date of a `monotonic` time, by the clock that gives files their times.
 
-    A pause between two readings makes the result late, so it takes the best of several.
+    A pause between the readings of the two clocks makes the result late, so the earliest of
+    three results is used.
     """
     return moment + min(-monotonic() + _private.time() for _ in range(3))
 

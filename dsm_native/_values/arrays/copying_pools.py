@@ -97,9 +97,8 @@ def _extend_scatter() -> None:
 
     dask_serialize, numpy = cast("Any", protocol).dask_serialize, sys.modules["numpy"]
     for kind in numpy.ndarray, numpy.ma.MaskedArray:
-        if getattr(own := dask_serialize.dispatch(kind), "__module__", "").startswith(
-            "distributed."
-        ):
+        own = dask_serialize.dispatch(kind)
+        if getattr(own, "__module__", "").startswith("distributed."):
             dask_serialize.register(kind, _wrap_serializer(own))
 
 
