@@ -23,6 +23,8 @@ from dsm_native._values.arrays.sent_copies import (
     reduce_read_only_copy,
 )
 
+_REDUCTIONS = "__reduce__", "__reduce_ex__"
+
 
 def protect_copies() -> None:
     """Apply the settings of the libraries that the program has imported."""
@@ -39,8 +41,8 @@ def protect_copies() -> None:
     if hasattr(upstream.find_imported("distributed"), "Client"):
         _extend_scatter()
     sender = getattr(upstream.find_imported("multiprocess.reduction"), "ForkingPickler", None)
-    if sender is not None and not hasattr(sender, "reducer_override"):
-        sender.reducer_override = staticmethod(_reduce_view)  # dill's handlers precede its reducers
+    if sender is not None and hasattr(upstream.find_imported("dill"), "register"):
+        _extend_multiprocess(sender)
 
 
 def _reduce_view(value: Any) -> Any:
@@ -151,3 +153,42 @@ def _load_read_only(load: Callable[..., Any], arguments: tuple[Any, ...]) -> Any
     array = load(*arguments)
     array.flags.writeable = False
     return array
+
+
+# ---- multiprocess --------------------------------------------------------------------------------
+
+
+def _extend_multiprocess(sender: Any) -> None:
+    """A class that inherits numpy's pickling needs a handler, because dill ignores its reducer."""
+    dill, plain = sys.modules["dill"], sys.modules["numpy"].ndarray
+    handlers, reducers = dill.Pickler.dispatch, sender(io.BytesIO()).dispatch_table
+    save = _create_dill_handler(sender)
+    for kind in list_array_classes():
+        if any(getattr(kind, name) is not getattr(plain, name) for name in _REDUCTIONS):
+            if kind not in reducers:
+                sender.register(kind, reduce_array)
+        elif save and (kind not in handlers or _is_from_dill(handlers[kind])):
+            dill.register(kind)(save)
+
+
+@cache
+def _create_dill_handler(sender: Any) -> Callable[[Any, Any], None] | None:
+    """Wrap dill's handler of arrays. Return None if the program has replaced it."""
+    dill, numpy = sys.modules["dill"], sys.modules["numpy"]
+    handlers = dill.Pickler.dispatch
+    if numpy.ndarray not in handlers:
+        dill.dumps(numpy.empty(0))  # dill registers its handler at the first array
+    if not _is_from_dill(own := handlers.get(numpy.ndarray)):
+        return None
+
+    def save(pickler: Any, array: Any) -> None:
+        if isinstance(pickler, sender) and is_writable_view(array):
+            pickler.save_reduce(*reduce_read_only_copy(array), obj=array)
+        else:
+            own(pickler, array)
+
+    return save
+
+
+def _is_from_dill(handler: Any) -> bool:
+    return getattr(handler, "__module__", "").startswith("dill.")

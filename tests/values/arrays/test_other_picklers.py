@@ -263,3 +263,30 @@ def call(function, argument):
 """
     saving = "assert dill.dumps(out) == dill.dumps(out.copy())"
     check(source + COPIES + saving)
+
+
+def test_dill_keeps_its_bytes_and_the_handlers_of_the_program():
+    pytest.importorskip("multiprocess")
+    check("""
+import dill
+from multiprocess.reduction import ForkingPickler
+class Labeled(np.ndarray):
+    pass
+class Replaced(np.ndarray):
+    pass
+dill.register(Replaced)(lambda pickler, _: pickler.save("handler"))
+ForkingPickler.register(np.ma.MaskedArray, lambda _: (str, ("reducer",)))
+def send(value):
+    return dill.loads(ForkingPickler.dumps(value))
+
+private = np.ones(3).view(Labeled)
+private.label = "kept"
+values = [private, np.ones(3), np.rec.array([(1, 2)])[0]]
+before = dill.dumps(values)
+out = dsm.zeros(3)
+assert dill.dumps(values) == before
+assert send(private).label == "kept" and send(private).flags.writeable
+assert not send(out.view(Labeled)).flags.writeable
+assert not send(out.view([("x", "f8")])[0]).flags.writeable
+assert (send(out.view(Replaced)), send(np.ma.masked_array(out))) == ("handler", "reducer")
+""")
