@@ -38,14 +38,19 @@ def being_imported() -> list[str]:
     names = []
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        # The code of an `eval` in a function has that name too, but the function's locals.
-        if frame.f_code.co_name == "<module>" and frame.f_locals is frame.f_globals:
+        if frame.f_code.co_name == "<module>" and not _is_evaluated(frame):
             name = frame.f_globals.get("__name__")
             module = sys.modules.get(name) if isinstance(name, str) else None
             if name != "__main__" and module and module.__dict__ is frame.f_globals:
                 names.append(module.__name__)
         frame = frame.f_back
     return names
+
+
+def _is_evaluated(frame: FrameType) -> bool:
+    """Return whether a frame runs a function's `eval` or `exec`. Since Python 3.12, a module's own
+    frame also has separate locals while it runs a comprehension."""
+    return frame.f_code.co_filename == "<string>" and frame.f_locals is not frame.f_globals
 
 
 def _place() -> str:

@@ -19,6 +19,7 @@ from dsm_native._native import upstream
 from dsm_native._values.arrays.sent_copies import (
     is_writable_view,
     list_array_classes,
+    make_read_only,
     reduce_array,
     reduce_read_only_copy,
 )
@@ -150,9 +151,7 @@ def _reduce_for_joblib(reduce: Callable[[Any], Any], array: Any) -> Any:
 
 
 def _load_read_only(load: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-    array = load(*arguments)
-    array.flags.writeable = False
-    return array
+    return make_read_only(load(*arguments))
 
 
 # ---- multiprocess --------------------------------------------------------------------------------
@@ -183,7 +182,9 @@ def _create_dill_handler(sender: Any) -> Callable[[Any, Any], None] | None:
 
     def save(pickler: Any, array: Any) -> None:
         if isinstance(pickler, sender) and is_writable_view(array):
-            pickler.save_reduce(*reduce_read_only_copy(array), obj=array)
+            view = make_read_only(array.view())
+            getattr(view, "__dict__", {}).update(getattr(array, "__dict__", {}))  # dill sends these
+            pickler.save_reduce(make_read_only, (view,), obj=array)
         else:
             own(pickler, array)
 

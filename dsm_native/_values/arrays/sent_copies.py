@@ -99,16 +99,17 @@ def reduce_read_only_copy(array: Any) -> Any:
         return _read_record, (numpy.array(array),)
     if type(array) is not numpy.ndarray:
         return reduce_read_only(array)
-    return _make_read_only, (_make_read_only(array.view()),)
+    return make_read_only, (make_read_only(array.view()),)
 
 
-def _make_read_only(array: Any) -> Any:
+def make_read_only(array: Any) -> Any:
+    """Clear the flag `writeable` of an array, and return the array."""
     array.flags.writeable = False
     return array
 
 
 def _read_record(array: Any) -> Any:
-    return _make_read_only(array)[()]
+    return make_read_only(array)[()]
 
 
 # ---- tensors -------------------------------------------------------------------------------------

@@ -170,6 +170,19 @@ with mp.Manager() as manager:
     assert done.stdout == "found None\n", done.stderr
 
 
+def test_inlined_comprehension_submits_tasks_while_its_module_is_imported(tmp_path):
+    (tmp_path / "squares.py").write_text("""
+import dsm_native as dsm
+def square(number):
+    return number * number
+with dsm.Cluster(nodes=1, stripes=64) as cluster:
+    futures = [cluster.submit(square, number) for number in range(3)]
+    print([future.result() for future in futures])
+""")
+    done = run("import sys; sys.path.insert(0, sys.argv[1]); import squares", str(tmp_path))
+    assert done.stdout == "[0, 1, 4]\n", done.stderr
+
+
 def test_only_the_symbols_in_use_are_remembered():
     kept = typing.TypeVar("kept")
     data = pickling.pickled(kept)

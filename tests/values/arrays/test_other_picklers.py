@@ -286,7 +286,9 @@ before = dill.dumps(values)
 out = dsm.zeros(3)
 assert dill.dumps(values) == before
 assert send(private).label == "kept" and send(private).flags.writeable
-assert not send(out.view(Labeled)).flags.writeable
+shared = out.view(Labeled)
+shared.label = "kept"
+assert send(shared).label == "kept" and not send(shared).flags.writeable
 assert not send(out.view([("x", "f8")])[0]).flags.writeable
 assert (send(out.view(Replaced)), send(np.ma.masked_array(out))) == ("handler", "reducer")
 """)
