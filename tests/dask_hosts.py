@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from processes import await_removal, environment, fresh_name, node_pids
@@ -94,7 +95,8 @@ def shared_host() -> Iterator[Hosts]:
     """One host with two worker processes, as Ray and Dask's `LocalCluster` have."""
     distributed = pytest.importorskip("distributed", reason="distributed is not installed")
     name, options = fresh_name(), {"threads_per_worker": 1, "silence_logs": 50, **LOOPBACK}
-    with distributed.Client(n_workers=2, **options) as client:
+    # A nanny sets its workers' variables in this process, where they would change later tests.
+    with mock.patch.dict(os.environ), distributed.Client(n_workers=2, **options) as client:
         yield Hosts(client, [name])
     end(name)
 
