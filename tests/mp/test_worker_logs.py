@@ -147,16 +147,21 @@ def test_records_of_loguru_reach_the_sinks_of_the_program(run_script, kind):
     assert run_script(LOGURU, kind) == ["__main__ a item 0", "__main__ a item 1"]
 
 
-def test_executor_forwards_records_and_leaves_no_thread_or_descriptor(caplog):
-    def measure():
-        return {*threading.enumerate()}, len(os.listdir("/proc/self/fd"))
+def test_executor_forwards_records_and_leaves_no_thread_or_descriptor(run_script):
+    """This needs its own process, because a fork opens a pipe for each cluster that is in use."""
+    source = """
+import os
+def measure():
+    return threading.enumerate(), os.listdir("/proc/self/fd")
 
-    threads, descriptors = measure()
-    with mp.get_context("fork").ProcessPoolExecutor(2) as executor:
-        executor.submit(logging.getLogger("job").warning, "x" * 1_000_000).result()
-        assert [len(message) for message in caplog.messages] == [1_000_000]
-    assert measure()[0] <= threads
-    assert measure()[1] <= descriptors
+logging.root.addHandler(handler := logging.handlers.BufferingHandler(9))
+before = measure()
+with mp.get_context("fork").ProcessPoolExecutor(2) as executor:
+    executor.submit(logging.getLogger("job").warning, "x" * 1_000_000).result()
+    print([len(record.getMessage()) for record in handler.buffer])
+assert measure() == before, (measure(), before)
+"""
+    assert run_script(source) == ["[1000000]"]
 
 
 def test_nodes_follow_a_change_of_level_and_serve_nested_tasks(caplog):

@@ -20,6 +20,7 @@ import dsm_native as dsm
 from dsm_native._base.lifetime import stale_segments
 from dsm_native._cluster.adapters import LINGER_S, cache_name, cluster_name
 from dsm_native._native.lifetime.header import DETACHED
+from dsm_native._store import attached
 from dsm_native._store.cache import batches
 from dsm_native._store.cache.waiting import run_locked
 from dsm_native._tools.cli import service
@@ -31,6 +32,8 @@ django = pytest.importorskip("django.core.cache")
 def site(name):
     """The name of a cluster that adapters keep open."""
     yield name
+    while opened := attached.find(name):
+        opened.close()
     with contextlib.suppress(dsm.ClusterNotFoundError):
         service.stop(name)
 
